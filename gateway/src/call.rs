@@ -3,9 +3,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use flotilla_env::resource::Permit;
 use flotilla_proto::kv_v1::Holder;
 use flotilla_server::auth::Caller;
-use flotilla_server::quota::{ClientQuota, Permit, Reservation, Work};
+use flotilla_server::quota::{ClientQuota, Reservation, Work};
 use futures::FutureExt;
 use tokio::time::{Instant, timeout_at};
 
@@ -77,11 +78,7 @@ impl Call {
     ///
     /// # Errors
     /// Fails with [`Reason::Overloaded`] if the wait takes too long.
-    pub(crate) async fn scan_permit(
-        &self,
-        wait_for: WaitFor,
-        deadline: Instant,
-    ) -> Result<Permit<'_>, Error> {
+    pub(crate) async fn scan_permit(&self, wait_for: WaitFor, deadline: Instant) -> Result<Permit, Error> {
         loop {
             let permit = self.permit(Work::GatewayScan, deadline).await?;
             if wait_for == WaitFor::Permit || self.quota.has_memory(0) {
@@ -93,7 +90,7 @@ impl Call {
     }
 
     /// Waits until the connection may run another request of the class `work`.
-    pub(crate) async fn permit(&self, work: Work, deadline: Instant) -> Result<Permit<'_>, Error> {
+    pub(crate) async fn permit(&self, work: Work, deadline: Instant) -> Result<Permit, Error> {
         let mut permit = pin!(self.quota.permit(work));
         // Most calls need not wait, and so need no timer.
         if let Some(permit) = permit.as_mut().now_or_never() {

@@ -12,7 +12,6 @@ use flotilla_env::{Environment, Spawner};
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::RequestMetrics;
 use flotilla_server::quota::NodeQuota;
-use flotilla_server::shares::UserQueue;
 use flotilla_types::limits::VALUE_BYTES_MAX;
 use flotilla_types::shares::Account;
 use flotilla_types::{ClusterId, NodeId};
@@ -27,7 +26,6 @@ use crate::call::{Call, TIMEOUT_DEFAULT};
 use crate::error::{Error, Reason};
 use crate::network::GatewayNetwork;
 use crate::scan::SCANNED_VALUE_BYTES_MAX;
-use crate::watch::OpenWatches;
 
 /// The size above which a request or a value goes through the large client.
 pub(crate) const SMALL_BYTES_MAX: usize = 128 * 1024;
@@ -74,7 +72,6 @@ struct Inner {
     topology: watch::Receiver<TopologyView>,
     /// The calls in flight. It is closed when a shutdown begins.
     calls: TaskTracker,
-    large_writers: UserQueue,
     metrics: GatewayMetrics,
 }
 
@@ -91,8 +88,6 @@ pub struct GatewayMetrics {
     pub grpc: Arc<RequestMetrics>,
     /// The requests under `/v1`.
     pub http: Arc<RequestMetrics>,
-    /// The watches of both protocols.
-    pub watches: OpenWatches,
 }
 
 /// Selects the small or the large client.
@@ -156,7 +151,6 @@ impl Gateway {
             local,
             topology,
             calls,
-            large_writers: UserQueue::new(1),
             metrics,
         }))
     }
@@ -200,11 +194,6 @@ impl Gateway {
     /// through it have the node's authority, so they must not carry a user's request unchecked.
     pub fn env(&self) -> &Environment {
         &self.0.env
-    }
-
-    /// Returns the queue in which users take turns to wait for the memory of large writes.
-    pub(crate) fn large_writers(&self) -> &UserQueue {
-        &self.0.large_writers
     }
 
     /// Returns the id of the node.

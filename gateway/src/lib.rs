@@ -57,4 +57,4 @@ pub use key_sets::KeySetReader;
 pub use load::KeyReservation;
 pub use operations::Memory;
 pub use scan::Scan;
-pub use watch::{OpenWatches, WatchStream};
+pub use watch::WatchStream;

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use flotilla_client::{Client, ClientError, Code, ErrorKind, Op, ReadResult, Reply};
-use flotilla_env::memory::{MemoryPermit, Share};
+use flotilla_env::memory::Share;
+use flotilla_env::resource::Permit;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::v1;
 use flotilla_server::auth::Permission;
@@ -247,7 +248,7 @@ impl Gateway {
             memory.wait(call, 0, deadline).await?;
         }
         let mut copy = match work {
-            Work::GatewayLarge => Some(Box::pin(self.reserve_write(call, bytes, deadline)).await?),
+            Work::GatewayLarge => Some(Box::pin(self.acquire_write_memory(call, bytes, deadline)).await?),
             _ => None,
         };
         let mut client = self.client_for(call, size, deadline)?;
@@ -266,17 +267,19 @@ impl Gateway {
 
     /// Waits for the memory to pass a write of `bytes` to its leader. The wait leaves the write half of its
     /// time, because a write that times out after it was sent has an unknown outcome.
-    async fn reserve_write(
+    async fn acquire_write_memory(
         &self,
         call: &Call,
         bytes: usize,
         deadline: Instant,
-    ) -> Result<MemoryPermit, Error> {
+    ) -> Result<Permit, Error> {
         let pool = self.env().memory.pool(Share::GatewayWrites);
         let wait = deadline.saturating_duration_since(Instant::now()) / 2;
         let acquire = async {
-            let _turn = self.large_writers().turn(call.caller.account()).await;
-            pool.acquire(bytes).await
+            let mut permit = pool.acquire(call.caller.account(), bytes).await;
+            // Users take turns to wait, but may have any number of writes in progress.
+            permit.release_place();
+            permit
         };
         tokio::time::timeout(wait, acquire).await.map_err(|_| {
             let message = format!(

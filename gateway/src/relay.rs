@@ -21,19 +21,20 @@ use flotilla_env::Environment;
 use flotilla_env::connections::{ADDRESS_METADATA, NODE_METADATA, misdirected};
 use flotilla_env::keepalive::ProgressReporter;
 use flotilla_env::net::{ConnectionClass, Network, connect_failure};
+use flotilla_env::resource::{Exhausted, Resource};
 use flotilla_proto::ctrl_v1::{NodeRecord, Registry};
 use flotilla_proto::identity::{BOOTSTRAP_METADATA, format_bootstrap_id, other_bootstrap_status};
 use flotilla_proto::relay::{BROKEN, RELAY_METADATA, RELAY_TO_METADATA, RELAYED, UNREACHABLE};
 use flotilla_server::Port;
 use flotilla_server::auth::Caller;
-use flotilla_server::quota::ClientQuota;
-use flotilla_server::shares::Resource;
+use flotilla_server::quota::{ClientQuota, RELAYED_CALLS_MAX};
 use flotilla_types::NodeId;
+use flotilla_types::shares::ResourceKind;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -43,9 +44,6 @@ use tower::ServiceExt;
 
 use crate::recipients::Recipients;
 
-/// The maximum number of calls that each of the two ports relays at a time. A connection to a target can
-/// carry them all.
-const CALLS_MAX: usize = 4096;
 /// The maximum number of frames of one response that are read ahead.
 const FRAMES_MAX: usize = 64;
 /// How long a caller may read nothing while [`FRAMES_MAX`] frames wait for it.
@@ -72,7 +70,8 @@ pub struct Relay {
 struct PortRelay {
     relay: Relay,
     port: Port,
-    calls: Arc<Semaphore>,
+    /// The calls of the peer port, which those of clients must not crowd out.
+    peer_calls: Resource,
     recipients: Recipients,
 }
 
@@ -80,8 +79,8 @@ impl Relay {
     /// Returns the `routes` of `port`, which now relay the calls that ask for it. The result must be put
     /// behind access control, which supplies the [`Caller`].
     pub fn wrap(self, port: Port, routes: Routes) -> Routes {
-        let calls = Arc::new(Semaphore::new(CALLS_MAX));
-        let state = Arc::new(PortRelay { relay: self, port, calls, recipients: Recipients::default() });
+        let peer_calls = Resource::counted_as(ResourceKind::RelayedCalls, RELAYED_CALLS_MAX);
+        let state = Arc::new(PortRelay { relay: self, port, peer_calls, recipients: Recipients::default() });
         routes.into_axum_router().layer(from_fn_with_state(state, route)).into()
     }
 
@@ -89,9 +88,6 @@ impl Relay {
     async fn forward(&self, target: &NodeRecord, state: &PortRelay, request: Request) -> Response {
         let own = self.node;
         let node = target.node;
-        let Ok(permit) = state.calls.clone().try_acquire_owned() else {
-            return failure(UNREACHABLE, format!("node {own} is relaying its maximum of {CALLS_MAX} calls"));
-        };
         let (mut head, body) = request.into_parts();
         let extensions = std::mem::take(&mut head.extensions);
         let quota = match ClientQuota::from_extensions(&extensions) {
@@ -102,9 +98,17 @@ impl Relay {
             Ok(caller) => caller,
             Err(denial) => return denial.into_http(),
         };
-        let charge = match quota.shares().try_charge(Resource::RelayedCalls, caller.account(), 1, CALLS_MAX) {
-            Ok(charge) => charge,
-            Err(refusal) => return failure(UNREACHABLE, refusal.to_string()),
+        let calls = match state.port {
+            Port::Peer => &state.peer_calls,
+            _ => quota.resource(ResourceKind::RelayedCalls),
+        };
+        let permit = match calls.try_acquire(caller.account(), 1) {
+            Ok(permit) => permit,
+            Err(refusal @ Exhausted::Share(..)) => return failure(UNREACHABLE, refusal.to_string()),
+            Err(_) => {
+                let message = format!("node {own} is relaying its maximum of {RELAYED_CALLS_MAX} calls");
+                return failure(UNREACHABLE, message);
+            }
         };
         match state.port {
             Port::Peer if caller.is_node() => caller.delegate_as_node(&mut head.headers),
@@ -148,7 +152,7 @@ impl Relay {
         }
         let (sender, mut frames) = mpsc::channel(FRAMES_MAX);
         let reading = self.env.spawner.run(async move {
-            let _held = (permit, charge, is_open);
+            let _held = (permit, is_open);
             tokio::select! {
                 biased;
                 message = stopping => Err(message),

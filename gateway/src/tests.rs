@@ -10,6 +10,7 @@ use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
 use flotilla_proto::v1;
 use flotilla_server::auth::Caller;
 use flotilla_server::quota::{CLIENT_WATCHES_MAX, NodeQuota, ReadPath, Work};
+use flotilla_types::shares::ResourceKind;
 use flotilla_types::{ClusterId, NodeId};
 use futures::future::{FutureExt, join_all};
 use futures::stream::{self, StreamExt};
@@ -142,7 +143,8 @@ async fn large_writes_scans_and_readers_of_large_values_stay_off_the_small_conne
 #[tokio::test(start_paused = true)]
 async fn watches_are_limited_for_each_connection_and_for_the_node() {
     let (gateway, _) = gateway(Duration::ZERO);
-    let connections = [(); 5].map(|()| call(60 * SECOND));
+    let node = Arc::new(NodeQuota::default());
+    let connections = [(); 5].map(|()| Call { quota: node.connect(), ..call(60 * SECOND) });
     let watch = |call| gateway.watch(call, v1::WatchRequest::default(), 1).map(Result::err).boxed();
     let assert_full = async |call, owner| {
         let error = watch(call).await.expect("a refusal");
@@ -160,7 +162,7 @@ async fn watches_are_limited_for_each_connection_and_for_the_node() {
     }
     assert_full(&connections[4], "node").await;
     drop(starting);
-    assert_eq!(gateway.metrics().watches.count(), 0);
+    assert_eq!(node.resource(ResourceKind::Watches).used(), 0);
     assert_eq!(watch(&connections[0]).await.map(|error| error.reason), Some(Reason::Unavailable));
 }
 

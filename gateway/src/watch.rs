@@ -4,20 +4,19 @@
 //! response within [`PAUSE_DELAY`], the task drops its polls and buffers and keeps only the cursor, from
 //! which it resumes when the reader returns. The events stay in the shards meanwhile.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Client, ScanRange, WatchCursor, WatchEventKind, WatchItem, WatchOptions};
+use flotilla_env::resource::{Exhausted, Permit};
 use flotilla_proto::v1;
 use flotilla_proto::v1::event::Kind;
 use flotilla_server::auth::Permission;
-use flotilla_server::quota::{CLIENT_WATCHES_MAX, Reservation, WatchSlot};
-use flotilla_server::shares::{Charge, Resource};
+use flotilla_server::quota::{CLIENT_WATCHES_MAX, NODE_WATCHES_MAX, Reservation};
 use flotilla_types::keys::{RESERVED_MESSAGE, is_reserved};
 use futures::FutureExt;
 use futures::stream::{self, BoxStream, StreamExt};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::call::{Call, TIMEOUT_DEFAULT, WaitFor};
@@ -25,8 +24,6 @@ use crate::error::{Error, Reason};
 use crate::gateway::Gateway;
 use crate::scan::{RESERVED_BYTES_MAX, check_bounds, collection_name, intersect};
 
-/// The maximum number of watches on one node.
-const NODE_WATCHES_MAX: usize = 4096;
 /// The maximum number of events in one gRPC response.
 pub(crate) const RESPONSE_EVENTS_MAX: usize = 1000;
 /// The size of the keys and values at which a response ends.
@@ -43,36 +40,17 @@ pub type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Error>>;
 /// A response, which counts against its connection's memory until the reader takes it.
 type Queued = (v1::WatchResponse, Option<Reservation>);
 
-/// Counts and limits the watches of a node. Cheap to clone.
-#[derive(Clone, Debug)]
-pub struct OpenWatches(Arc<Semaphore>);
-
-impl Default for OpenWatches {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(NODE_WATCHES_MAX)))
-    }
-}
-
-impl OpenWatches {
-    /// Returns the number of watches.
-    pub fn count(&self) -> usize {
-        NODE_WATCHES_MAX - self.0.available_permits()
-    }
-
-    fn admit(&self, call: &Call) -> Result<(WatchSlot, Charge, OwnedSemaphorePermit), Error> {
-        let full = |owner, limit| {
-            let message = format!(
-                "this {owner} has reached its limit of {limit} watches: watch a common prefix instead of \
-                 many keys, or use another {owner}"
-            );
-            Error::new(Reason::Overloaded, message)
-        };
-        let slot = call.quota.watch_slot().ok_or_else(|| full("connection", CLIENT_WATCHES_MAX))?;
-        let charge =
-            call.quota.shares().try_charge(Resource::Watches, call.caller.account(), 1, NODE_WATCHES_MAX);
-        let charge = charge.map_err(|refusal| Error::new(Reason::Overloaded, refusal.to_string()))?;
-        Ok((slot, charge, self.0.clone().try_acquire_owned().map_err(|_| full("node", NODE_WATCHES_MAX))?))
-    }
+fn too_many_watches(exhausted: Exhausted) -> Error {
+    let (owner, limit) = match exhausted {
+        Exhausted::Connection => ("connection", CLIENT_WATCHES_MAX),
+        Exhausted::Share(..) => return Error::new(Reason::Overloaded, exhausted.to_string()),
+        Exhausted::Capacity => ("node", NODE_WATCHES_MAX),
+    };
+    let message = format!(
+        "this {owner} has reached its limit of {limit} watches: watch a common prefix instead of many keys, \
+         or use another {owner}"
+    );
+    Error::new(Reason::Overloaded, message)
 }
 
 /// The state of one watch's task.
@@ -89,7 +67,7 @@ struct Watcher {
     source: Option<flotilla_client::Watch>,
     /// The memory that `source` holds.
     reservation: Option<Reservation>,
-    _slots: (WatchSlot, Charge, OwnedSemaphorePermit),
+    _permit: Permit,
 }
 
 impl Gateway {
@@ -121,7 +99,7 @@ impl Gateway {
             cursor,
             source: None,
             reservation: None,
-            _slots: self.metrics().watches.admit(call)?,
+            _permit: call.quota.watch_permit(call.caller.account()).map_err(too_many_watches)?,
         });
         // A watch that resumes fetches its first events at once.
         call.wait_for_memory(0, call.deadline()).await?;

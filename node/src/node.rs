@@ -136,10 +136,10 @@ impl Node {
             cluster_versions: options.settings.cluster_versions,
         };
 
-        let context = NodeContext::new(identity, options, env, store, &quota)?;
+        let context = NodeContext::new(identity, options, env, store, quota)?;
         let backups = Backups::new(context.clone())?;
         let control = ControlPlane::new(context.clone(), &backups);
-        let servers = Servers::new(context.clone(), &backups, quota);
+        let servers = Servers::new(context.clone(), &backups);
         // Serve first: the check for a copied data directory may call this node itself.
         let routes = servers.grpc_routes(&backups, &control);
         let ports = [(listener, routes.client), (peer_listener, routes.peer)];
@@ -202,7 +202,7 @@ impl Node {
         let stop = self.context.replicas.shutdown_token().child_token();
         self.context.env.spawner.spawn(self.servers.redis.clone().serve_in_memory(
             stream,
-            self.servers.quota.connect(),
+            self.context.quota.connect(),
             stop,
         ));
     }

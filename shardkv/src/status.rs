@@ -1,6 +1,6 @@
 //! Builds the reply to `Query::Status`: the group's config, and each shard's phase, size and move progress.
 
-use flotilla_types::shares::{Resource, Usage};
+use flotilla_types::shares::{ResourceKind, Usage};
 use flotilla_types::{ConfigNum, ShardId};
 
 use crate::api::{GroupStatus, MoveStatus, ShardStatus, TransferPhase};
@@ -25,18 +25,18 @@ impl ShardKv {
     ///
     /// Only writes remove expired rows, so this omits the shards that have been idle for the lifetime of an
     /// idempotency record at Unix time `now_ms`.
-    pub fn largest_usages(&self, now_ms: u64) -> Vec<(Resource, Usage)> {
+    pub fn largest_usages(&self, now_ms: u64) -> Vec<(ResourceKind, Usage)> {
         let limits = &self.options.limits;
         let idle_since_ms = now_ms.saturating_sub(limits.idempotency_retention_ms);
         let active = self.shards.iter().filter(|(_, state)| state.unix_time_ms() > idle_since_ms);
         let usages = active.flat_map(|(shard, state)| {
             [
-                (Resource::Sessions, Usage::largest(&state.session_ledger, limits.session_rows_max)),
+                (ResourceKind::Sessions, Usage::largest(&state.session_ledger, limits.session_rows_max)),
                 (
-                    Resource::IdempotencyBytes,
+                    ResourceKind::IdempotencyBytes,
                     Usage::largest(&state.idempotency_ledger, limits.idempotency_bytes_max),
                 ),
-                (Resource::PreparedTransactions, self.largest_intent_usage(shard)),
+                (ResourceKind::PreparedTransactions, self.largest_intent_usage(shard)),
             ]
         });
         usages.filter_map(|(resource, usage)| Some((resource, usage?))).collect()

@@ -11,6 +11,7 @@
 //! * [`failpoints`] lets the simulator force rare behaviour and count the code paths that a run covers.
 //! * [`pausable_process`] lets the simulator pause all tasks of one simulated process.
 //! * [`memory`] divides a node's memory limit into shares.
+//! * [`resource`] divides those shares, and a node's other capacities, among users and connections.
 //! * [`histogram`] counts latencies for the metrics.
 //! * [`platform`] holds the calls that only Linux supports, and their fallbacks.
 //! * [`rng`] is the seeded random number generator of the test harnesses.
@@ -32,6 +33,7 @@ pub mod pausable_process;
 pub mod platform;
 pub mod progress;
 mod rate_limiter;
+pub mod resource;
 pub mod rng;
 
 use std::future::Future;

@@ -1,8 +1,8 @@
 //! A node's memory budget.
 //!
-//! The [`MemoryBudget`] divides the memory limit into named [`Share`]s, each of which is a [`Pool`] of bytes.
-//! The shares leave at least an eighth of the limit for what they do not count: the program, the replicas'
-//! own state, compactions, and temporary copies of large values.
+//! The [`MemoryBudget`] divides the memory limit into named [`Share`]s, each of which has a *pool*: a
+//! [`Resource`] of bytes. The shares leave at least an eighth of the limit for what they do not count: the
+//! program, the replicas' own state, compactions, and temporary copies of large values.
 //!
 //! That rest has no fixed size, so the node also measures its memory and reports the [`Pressure`], like
 //! Envoy's overload manager. Under pressure, every pool but `Applies` admits only a quarter of its capacity.
@@ -13,20 +13,19 @@
 //! critical. Only background work waits for `Backups`, and holds no other share meanwhile.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicU8, Ordering};
 
-use tokio::sync::{Mutex, Notify};
+use flotilla_types::shares::ResourceKind;
+
+use crate::resource::Resource;
 
 const MIB: usize = 1024 * 1024;
 /// The lowest memory limit that a node can keep to.
 pub const LIMIT_BYTES_MIN: usize = 256 * MIB;
 /// The memory limit that is assumed if none is set or detected, as in the simulator.
 pub const LIMIT_BYTES_DEFAULT: usize = 4096 * MIB;
-/// The largest request that a pool admits under [`Pressure::Critical`].
-const CRITICAL_BYTES_MAX: usize = MIB;
-/// How often a caller that waits under pressure checks whether that has ended.
-const PRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The places of [`Share::Scripts`].
+const SCRIPT_PLACES: usize = 16;
 
 /// A named part of the memory limit. The storage layer measures and enforces the first five itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -94,6 +93,24 @@ impl Share {
         self.name_and_bytes(0).0
     }
 
+    /// Returns the name under which the pool counts what users hold, if it does.
+    fn kind(self) -> Option<ResourceKind> {
+        match self {
+            Self::Proposals => Some(ResourceKind::WriteBytes),
+            Self::Connections => Some(ResourceKind::ConnectionBytes),
+            Self::Transactions => Some(ResourceKind::TransactionBytes),
+            Self::LockWaits => Some(ResourceKind::LockWaiterBytes),
+            Self::ThawWaits => Some(ResourceKind::ThawWaiterBytes),
+            Self::Polls => Some(ResourceKind::PollBytes),
+            _ => None,
+        }
+    }
+
+    /// Returns the [places](crate::resource) that users share if they wait for the pool.
+    fn places(self) -> usize {
+        if self == Self::Scripts { SCRIPT_PLACES } else { 1 }
+    }
+
     fn name_and_bytes(self, limit: usize) -> (&'static str, usize) {
         match self {
             Self::BlockCache => ("block-cache", (limit.saturating_sub(1024 * MIB) / 4).max(limit / 64 * 3)),
@@ -138,13 +155,21 @@ impl Pressure {
             _ => Self::Normal,
         }
     }
+
+    pub(crate) fn load(stored: &AtomicU8) -> Self {
+        match stored.load(Ordering::Relaxed) {
+            0 => Self::Normal,
+            1 => Self::High,
+            _ => Self::Critical,
+        }
+    }
 }
 
 /// The pools of one node. Cheap to clone.
 #[derive(Clone)]
 pub struct MemoryBudget {
     limit_bytes: usize,
-    pools: Arc<[Pool; Share::ALL.len()]>,
+    pools: Arc<[Resource; Share::ALL.len()]>,
     pressure: Arc<AtomicU8>,
 }
 
@@ -171,8 +196,8 @@ impl MemoryBudget {
             let chosen = block_cache_bytes.filter(|_| share == Share::BlockCache);
             let capacity = chosen.unwrap_or(share.name_and_bytes(limit_bytes).1);
             // Applying entries frees memory, and a replica whose disk hangs keeps its permit.
-            let pressure = if share == Share::Applies { Arc::default() } else { pressure.clone() };
-            Pool(Arc::new(PoolState { capacity, pressure, ..PoolState::default() }))
+            let pressure = if share == Share::Applies { None } else { Some(pressure.clone()) };
+            Resource::pool(share.kind(), capacity, share.places(), pressure)
         });
         Self { limit_bytes, pools: Arc::new(pools), pressure }
     }
@@ -183,7 +208,7 @@ impl MemoryBudget {
     }
 
     /// Returns the pool of `share`.
-    pub fn pool(&self, share: Share) -> &Pool {
+    pub fn pool(&self, share: Share) -> &Resource {
         &self.pools[share as usize]
     }
 
@@ -194,11 +219,7 @@ impl MemoryBudget {
 
     /// Returns the pressure that was last set.
     pub fn pressure(&self) -> Pressure {
-        match self.pressure.load(Ordering::Relaxed) {
-            0 => Pressure::Normal,
-            1 => Pressure::High,
-            _ => Pressure::Critical,
-        }
+        Pressure::load(&self.pressure)
     }
 
     /// Records the result of a measurement.
@@ -207,104 +228,11 @@ impl MemoryBudget {
     }
 }
 
-/// A semaphore of bytes. Cheap to clone.
-#[derive(Clone, Debug)]
-pub struct Pool(Arc<PoolState>);
-
-#[derive(Default, Debug)]
-struct PoolState {
-    capacity: usize,
-    used: AtomicUsize,
-    pressure: Arc<AtomicU8>,
-    released: Notify,
-    /// Held by the first of the callers that wait, so that small requests do not overtake a large one.
-    queue: Mutex<()>,
-}
-
-/// Bytes of a [`Pool`], which are returned when this is dropped.
-#[derive(Debug)]
-pub struct MemoryPermit {
-    pool: Pool,
-    bytes: usize,
-}
-
-impl Pool {
-    /// Returns a pool outside any budget. It can limit one consumer's part of a share.
-    pub fn new(capacity: usize) -> Self {
-        Self(Arc::new(PoolState { capacity, ..PoolState::default() }))
-    }
-
-    /// Returns the size of the pool.
-    pub fn capacity(&self) -> usize {
-        self.0.capacity
-    }
-
-    /// Returns the part of the capacity that may be used at the current [`Pressure`].
-    pub fn usable(&self) -> usize {
-        let is_normal = self.0.pressure.load(Ordering::Relaxed) == Pressure::Normal as u8;
-        if is_normal { self.0.capacity } else { self.0.capacity / 4 }
-    }
-
-    /// Returns the bytes of all permits.
-    pub fn used(&self) -> usize {
-        self.0.used.load(Ordering::Acquire)
-    }
-
-    /// Takes `bytes` if they fit, or if at most a quarter of the pool is used, so that a steady flow of small
-    /// requests does not starve a large one.
-    pub fn try_acquire(&self, bytes: usize) -> Option<MemoryPermit> {
-        if bytes > CRITICAL_BYTES_MAX && self.0.pressure.load(Ordering::Relaxed) == Pressure::Critical as u8 {
-            return None;
-        }
-        let mut used = self.used();
-        while used <= self.usable() / 4 || used.saturating_add(bytes) <= self.usable() {
-            match self.0.used.compare_exchange(used, used + bytes, Ordering::AcqRel, Ordering::Acquire) {
-                Ok(_) => return Some(MemoryPermit { pool: self.clone(), bytes }),
-                Err(current) => used = current,
-            }
-        }
-        None
-    }
-
-    /// Waits until [`Self::try_acquire`] succeeds. Callers are served in order, and must hold no other permit
-    /// of this pool.
-    pub async fn acquire(&self, bytes: usize) -> MemoryPermit {
-        let _first = self.0.queue.lock().await;
-        loop {
-            // Created before the check, so that no release is missed.
-            let released = self.released();
-            if let Some(permit) = self.try_acquire(bytes) {
-                return permit;
-            }
-            if self.usable() == self.capacity() && self.used() > 0 {
-                released.await;
-            } else {
-                let _ = tokio::time::timeout(PRESSURE_POLL_INTERVAL, released).await;
-            }
-        }
-    }
-
-    /// Takes `bytes` even if they do not fit, for memory that is allocated already.
-    pub fn force_acquire(&self, bytes: usize) -> MemoryPermit {
-        self.0.used.fetch_add(bytes, Ordering::AcqRel);
-        MemoryPermit { pool: self.clone(), bytes }
-    }
-
-    /// Returns a future that resolves once a permit has been dropped after this call.
-    pub fn released(&self) -> impl Future<Output = ()> + Send + '_ {
-        self.0.released.notified()
-    }
-}
-
-impl Drop for MemoryPermit {
-    fn drop(&mut self) {
-        self.pool.0.used.fetch_sub(self.bytes, Ordering::AcqRel);
-        self.pool.0.released.notify_waiters();
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use flotilla_types::shares::UNMETERED;
     use futures::FutureExt;
 
     use super::*;
@@ -318,28 +246,13 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn request_above_the_capacity_is_admitted_and_is_not_overtaken() {
-        let pool = Pool::new(10);
-        let first = pool.try_acquire(4);
-        let mut large = Box::pin(pool.acquire(25));
-        let mut small = Box::pin(pool.acquire(1));
-        assert!(large.as_mut().now_or_never().is_none() && small.as_mut().now_or_never().is_none());
-        drop(first);
-        let large = large.await;
-        assert!(small.as_mut().now_or_never().is_none());
-        drop(large);
-        let _small = small.await;
-        assert_eq!(pool.used(), 1);
-    }
-
     #[tokio::test(start_paused = true)]
     async fn large_request_waits_for_the_end_of_critical_pressure() {
         let budget = MemoryBudget::default();
         budget.set_pressure(Pressure::Critical);
-        assert!(budget.pool(Share::Proposals).try_acquire(1000).is_some());
-        assert!(budget.pool(Share::Applies).try_acquire(8 * MIB).is_some());
-        let mut large = Box::pin(budget.pool(Share::GatewayWrites).acquire(8 * MIB));
+        assert!(budget.pool(Share::Proposals).try_acquire(UNMETERED, 1000).is_ok());
+        assert!(budget.pool(Share::Applies).try_acquire(UNMETERED, 8 * MIB).is_ok());
+        let mut large = Box::pin(budget.pool(Share::GatewayWrites).acquire(UNMETERED, 8 * MIB));
         assert!(large.as_mut().now_or_never().is_none());
         budget.set_pressure(Pressure::High);
         assert!(tokio::time::timeout(Duration::from_secs(1), large).await.is_ok());
@@ -350,12 +263,12 @@ mod tests {
         let process = MemoryBudget::default();
         let node = process.resized(LIMIT_BYTES_MIN, None);
         let pool = node.pool(Share::Proposals);
-        let _quarter = pool.try_acquire(pool.capacity() / 4);
+        let _quarter = pool.try_acquire(UNMETERED, pool.capacity() / 4);
         for (used_mib, pressure) in [(150, Pressure::High), (200, Pressure::Critical), (90, Pressure::Normal)]
         {
             process.set_pressure(Pressure::of(used_mib * MIB, LIMIT_BYTES_MIN));
             assert_eq!(node.pressure(), pressure);
-            assert_eq!(pool.try_acquire(1).is_some(), pressure == Pressure::Normal);
+            assert_eq!(pool.try_acquire(UNMETERED, 1).is_ok(), pressure == Pressure::Normal);
         }
     }
 }

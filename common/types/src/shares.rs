@@ -1,6 +1,6 @@
 //! The rule by which users share every table, pool and listener.
 //!
-//! An eighth of each capacity is reserved for admins. A user may take more of the rest while it holds less
+//! An eighth of each capacity is kept for admins. A user may take more of the rest while it holds less
 //! than the users together have left free. One user therefore gets 7/16 of the capacity, a second one half of
 //! what remains, and so on. This is the rule of A. K. Choudhury and E. L. Hahne, "Dynamic Queue Length
 //! Thresholds for Shared-Memory Packet Switches" (IEEE/ACM Transactions on Networking, 1998).
@@ -21,7 +21,7 @@ pub type Ledger = BTreeMap<Account, u64>;
 
 /// What users share.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Resource {
+pub enum ResourceKind {
     /// The connections to a node's client port.
     GrpcConnections,
     /// The connections to a node's HTTP port.
@@ -56,7 +56,7 @@ pub enum Resource {
     PreparedTransactions,
 }
 
-impl Resource {
+impl ResourceKind {
     /// All resources, in the order of their declaration.
     pub const ALL: [Self; 16] = [
         Self::GrpcConnections,
@@ -106,14 +106,14 @@ pub fn account_of(user: &str) -> Account {
     user.bytes().fold(0xcbf2_9ce4_8422_2325, step).max(1)
 }
 
-/// Returns the part of `capacity` that is not reserved for admins. The reserve is rounded to a whole number.
-pub fn unreserved(capacity: u64) -> u64 {
+/// Returns the part of `capacity` that is not kept for admins, whose part is rounded to a whole number.
+pub fn for_users(capacity: u64) -> u64 {
     capacity - capacity.saturating_add(4) / 8
 }
 
 /// Returns the share of a user while the other users hold `others` together.
 pub fn share(capacity: u64, others: u64) -> u64 {
-    unreserved(capacity).saturating_sub(others).div_ceil(2)
+    for_users(capacity).saturating_sub(others).div_ceil(2)
 }
 
 /// What one account holds of a resource.
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn each_user_leaves_capacity_for_the_next_and_all_leave_the_reserve() {
+    fn each_user_leaves_capacity_for_the_next_and_all_leave_some_for_admins() {
         assert_eq!(take_all(1024, 3), [448, 224, 112]);
         assert_eq!(take_all(1024, 100).iter().sum::<u64>(), 896);
         assert_eq!(take_all(4, 3), [2, 1]);

@@ -15,14 +15,15 @@ use std::time::Duration;
 use flotilla_client::{Code, Op, Reply};
 use flotilla_env::memory::Share;
 use flotilla_env::pausable_process::Process;
+use flotilla_env::resource::Resource;
 use flotilla_gateway::{Call, Error, Gateway, Memory, Reason, TIMEOUT_DEFAULT};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Compare, Txn};
-use flotilla_server::shares::{Resource, UserQueue};
+use flotilla_server::quota::SCRIPT_THREADS;
 use flotilla_types::keys::split_database;
+use flotilla_types::shares::ResourceKind;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::batch::{self, Action, AtomicBatch, BatchOutcome};
@@ -33,10 +34,7 @@ use super::overlay::Overlay;
 use super::page_cache::PageCache;
 use super::pubsub::Outbox;
 use super::tree::Page;
-use super::working_memory::WorkingMemory;
 
-/// The number of scripts that a node runs at a time.
-pub(super) const SCRIPT_THREADS: usize = 4;
 /// How long a script must have run before it is reported as its user's use of a thread.
 const SLOW_SCRIPT: Duration = Duration::from_millis(100);
 /// The commands, their arguments and their collections that may run at once on an async worker thread. Longer
@@ -62,24 +60,19 @@ struct Inner {
     blocking: Blocking,
     outbox: Outbox,
     pages: Arc<PageCache>,
-    working_memory: WorkingMemory,
-    script_threads: Arc<Semaphore>,
-    script_users: UserQueue,
+    script_threads: Resource,
     large_reply_at: Mutex<Option<Instant>>,
 }
 
 impl Executor {
     pub fn new(gateway: Gateway) -> Self {
-        let script_threads = Arc::new(Semaphore::new(SCRIPT_THREADS));
         Self(Arc::new(Inner {
             pages: Arc::new(PageCache::new(gateway.env().memory.pool(Share::PageCache).clone())),
-            working_memory: WorkingMemory::new(&gateway.env().memory),
             outbox: Outbox::new(gateway.clone()),
             gateway,
             queues: Queues::default(),
             blocking: Blocking::default(),
-            script_threads,
-            script_users: UserQueue::new(SCRIPT_THREADS),
+            script_threads: Resource::new(SCRIPT_THREADS),
             large_reply_at: Mutex::default(),
         }))
     }
@@ -100,8 +93,9 @@ impl Executor {
         &self.0.queues
     }
 
-    pub fn working_memory(&self) -> &WorkingMemory {
-        &self.0.working_memory
+    /// Returns the node's memory for large runs. They share it with the scripts' VMs.
+    pub fn working_memory(&self) -> &Resource {
+        self.gateway().env().memory.pool(Share::Scripts)
     }
 
     pub fn new_overlay(&self) -> Overlay {
@@ -250,11 +244,7 @@ impl Executor {
         }
         let mut permit = None;
         if let Some(batch) = with_script {
-            let account = batch.call.caller.account();
-            let acquire = async {
-                let turn = self.0.script_users.turn(account).await;
-                (Arc::clone(&self.0.script_threads).acquire_owned().await, turn)
-            };
+            let acquire = self.0.script_threads.acquire(batch.call.caller.account(), 1);
             permit = Some(timeout_at(deadline, acquire).await.map_err(|_| {
                 let message = format!(
                     "the script waited too long, because a node runs {SCRIPT_THREADS} scripts at a time, of \
@@ -271,9 +261,9 @@ impl Executor {
         let result = match timeout(SLOW_SCRIPT, &mut thread).await {
             Ok(result) => result,
             Err(_) => {
-                let _charge = with_script.map(|batch| {
+                let _reported = with_script.map(|batch| {
                     let account = batch.call.caller.account();
-                    batch.call.quota.shares().charge(Resource::ScriptThreads, account, 1, SCRIPT_THREADS)
+                    batch.call.quota.resource(ResourceKind::ScriptThreads).force_acquire(account, 1)
                 });
                 thread.await
             }

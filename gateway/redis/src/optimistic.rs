@@ -116,7 +116,7 @@ impl<'a> Execution<'a> {
             deadline,
             overlay: executor.new_overlay(),
             memory: Vec::new(),
-            meter: executor.working_memory().meter(),
+            meter: Meter::new(executor.working_memory()),
             reservation: None,
             has_turn: false,
             lister: Lister::default(),
@@ -429,8 +429,9 @@ impl<'a> Execution<'a> {
             // Executions that kept their memory while they wait for more could deadlock.
             drop(outcomes);
             self.overlay.discard_writes();
-            self.meter = memory.meter();
-            self.meter = Box::pin(memory.acquire(self.first.call.caller.account(), bytes, deadline)).await?;
+            self.meter = Meter::new(memory);
+            let account = self.first.call.caller.account();
+            self.meter = Box::pin(Meter::acquire(memory, account, bytes, deadline)).await?;
         }
     }
 

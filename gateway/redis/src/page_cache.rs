@@ -10,8 +10,9 @@ use std::collections::HashMap;
 use std::mem::{replace, take};
 
 use bytes::Bytes;
-use flotilla_env::memory::{MemoryPermit, Pool};
+use flotilla_env::resource::{Permit, Resource};
 use flotilla_types::mutants::{self, Mutant};
+use flotilla_types::shares::UNMETERED;
 use parking_lot::Mutex;
 
 use super::overlay::Hint;
@@ -24,7 +25,7 @@ const PAGES_MIN: usize = 16;
 
 /// Maps the key of a page to one version of it, and any other key to its hint.
 pub(super) struct PageCache {
-    memory: Pool,
+    memory: Resource,
     state: Mutex<State>,
 }
 
@@ -43,12 +44,12 @@ enum Item {
 struct Entry {
     item: Item,
     bytes: usize,
-    _permit: MemoryPermit,
+    _permit: Permit,
 }
 
 impl PageCache {
     /// Returns an empty cache that stays within `memory`.
-    pub fn new(memory: Pool) -> Self {
+    pub fn new(memory: Resource) -> Self {
         Self { memory, state: Mutex::default() }
     }
 
@@ -102,6 +103,6 @@ impl PageCache {
             state.young_bytes = 0;
         }
         state.young_bytes += bytes;
-        state.young.insert(key, Entry { item, bytes, _permit: self.memory.force_acquire(bytes) });
+        state.young.insert(key, Entry { item, bytes, _permit: self.memory.force_acquire(UNMETERED, bytes) });
     }
 }

@@ -1,4 +1,4 @@
-//! [`WorkingMemory`]: admits the runs that process many elements.
+//! [`Meter`]: admits the runs that process many elements.
 //!
 //! A short command can decode a million elements, which take far more memory than their pages, and too long
 //! for an async worker thread. Commands therefore charge a [`Meter`] before such work. A run that exceeds its
@@ -7,9 +7,9 @@
 
 use std::sync::Arc;
 
-use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Share};
+use flotilla_env::resource::{Permit, Resource};
 use flotilla_gateway::{Error, Reason};
-use flotilla_server::shares::{Account, Turn, UserQueue};
+use flotilla_types::shares::Account;
 use tokio::time::{Instant, timeout_at};
 
 use super::batch::REPLY_BYTES_MAX;
@@ -21,14 +21,6 @@ pub(super) const DECODED_ELEMENT_BYTES: usize = 160;
 /// The allowance of a run without a permit. That much work takes about a millisecond.
 const FREE_BYTES: usize = 1024 * 1024;
 const PERMIT_BYTES_MIN: usize = 8 * 1024 * 1024;
-/// The places in the queue for permits, which the users share.
-const TURNS: usize = 16;
-
-/// A node's memory for large runs. They share it with the scripts' VMs.
-pub(super) struct WorkingMemory {
-    pool: Pool,
-    users: UserQueue,
-}
 
 /// Counts the memory of one run. The default has no limits.
 #[derive(Clone)]
@@ -39,40 +31,7 @@ pub(super) struct Meter {
     /// What the earlier commands may have left in their replies.
     earlier_bytes: usize,
     /// Shared with the run's thread, which goes on if the client disconnects.
-    permit: Option<Arc<(MemoryPermit, Turn)>>,
-}
-
-impl WorkingMemory {
-    pub fn new(budget: &MemoryBudget) -> Self {
-        Self { pool: budget.pool(Share::Scripts).clone(), users: UserQueue::new(TURNS) }
-    }
-
-    /// Returns the meter for a first run.
-    pub fn meter(&self) -> Meter {
-        Meter { allowed_bytes: FREE_BYTES, command_bytes_max: self.pool.capacity(), ..Meter::default() }
-    }
-
-    /// Returns the meter for a run that needs at least `bytes`. The caller must hold no other permit.
-    ///
-    /// # Errors
-    /// Fails if the memory is not free by `deadline`.
-    pub async fn acquire(&self, account: Account, bytes: usize, deadline: Instant) -> Result<Meter, Error> {
-        // Only the replies of earlier commands can take a run beyond the share.
-        let share = self.pool.capacity();
-        let bytes_max = if bytes <= share { share } else { share + REPLY_BYTES_MAX };
-        // Doubling keeps the repeated work below that of the last run.
-        let allowed_bytes = PERMIT_BYTES_MIN.max(2 * bytes).min(bytes_max);
-        let acquire = async {
-            let turn = self.users.turn(account).await;
-            (self.pool.acquire(allowed_bytes).await, turn)
-        };
-        let permit = timeout_at(deadline, acquire).await.map_err(|_| {
-            let message = "the node had no memory for this large request for 10 seconds, and it had no \
-                           effect: retry, split it, or raise --memory-limit-bytes";
-            Error::new(Reason::Overloaded, message)
-        })?;
-        Ok(Meter { allowed_bytes, permit: Some(Arc::new(permit)), ..self.meter() })
-    }
+    permit: Option<Arc<Permit>>,
 }
 
 impl Default for Meter {
@@ -88,6 +47,34 @@ impl Default for Meter {
 }
 
 impl Meter {
+    /// Returns the meter for a first run.
+    pub fn new(pool: &Resource) -> Self {
+        Self { allowed_bytes: FREE_BYTES, command_bytes_max: pool.capacity(), ..Self::default() }
+    }
+
+    /// Returns the meter for a run that needs at least `bytes`. The caller must hold no other permit.
+    ///
+    /// # Errors
+    /// Fails if the memory is not free by `deadline`.
+    pub async fn acquire(
+        pool: &Resource,
+        account: Account,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Self, Error> {
+        // Only the replies of earlier commands can take a run beyond the share.
+        let share = pool.capacity();
+        let bytes_max = if bytes <= share { share } else { share + REPLY_BYTES_MAX };
+        // Doubling keeps the repeated work below that of the last run.
+        let allowed_bytes = PERMIT_BYTES_MIN.max(2 * bytes).min(bytes_max);
+        let permit = timeout_at(deadline, pool.acquire(account, allowed_bytes)).await.map_err(|_| {
+            let message = "the node had no memory for this large request for 10 seconds, and it had no \
+                           effect: retry, split it, or raise --memory-limit-bytes";
+            Error::new(Reason::Overloaded, message)
+        })?;
+        Ok(Self { allowed_bytes, permit: Some(Arc::new(permit)), ..Self::new(pool) })
+    }
+
     pub fn has_permit(&self) -> bool {
         self.permit.is_some()
     }

@@ -16,7 +16,8 @@
 //!   counts against the limit and can be evicted meanwhile.
 //! * With TLS, a client's connection also stays evictable, and does not count as in use, until one of its
 //!   requests has been authenticated. That has no timeout, because health checks need no credentials. From
-//!   then on it is not evicted, on any port, and counts against its user's [share](crate::shares) instead.
+//!   then on it is not evicted, on any port, and counts against its user's
+//!   [share](flotilla_types::shares) instead.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -28,6 +29,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use flotilla_env::tls::{Certificate, Socket, Tls};
+use flotilla_types::shares::ResourceKind;
 use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -40,7 +42,6 @@ use tonic::transport::server::Connected;
 
 use crate::http_server::{Handling, KeepAlive};
 use crate::quota::{ClientQuota, NodeQuota};
-use crate::shares;
 use crate::{Port, tls};
 
 /// The limits on the connections to one port.
@@ -59,7 +60,7 @@ pub(crate) struct ConnectionLimits {
     /// What the port sends to a client that it refuses.
     refusal: &'static [u8],
     /// What a connection counts as in its user's share.
-    resource: shares::Resource,
+    resource: ResourceKind,
 }
 
 /// What a port's handshake timeout limits.
@@ -81,7 +82,7 @@ pub(crate) const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
     handshake_timeout: Duration::from_secs(10),
     timed: Timed::Handshake,
     refusal: b"",
-    resource: shares::Resource::GrpcConnections,
+    resource: ResourceKind::GrpcConnections,
 };
 /// The limits of the peer port, to which each other node opens one connection per class of traffic. Clients
 /// that use up their port's connections therefore cannot keep nodes apart.
@@ -100,7 +101,7 @@ pub(crate) const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
         r#""code":"OVERLOADED","retryable":true}"#,
     )
     .as_bytes(),
-    resource: shares::Resource::HttpConnections,
+    resource: ResourceKind::HttpConnections,
 };
 /// The limits of the Redis port.
 pub(crate) const REDIS_LIMITS: ConnectionLimits = ConnectionLimits {
@@ -108,7 +109,7 @@ pub(crate) const REDIS_LIMITS: ConnectionLimits = ConnectionLimits {
     handshake_bytes: 1,
     timed: Timed::Nothing,
     refusal: b"-ERR max number of clients reached\r\n",
-    resource: shares::Resource::RedisConnections,
+    resource: ResourceKind::RedisConnections,
     ..GRPC_LIMITS
 };
 
@@ -226,7 +227,7 @@ impl Acceptor {
             }
             return;
         };
-        let is_http = self.limits.resource == shares::Resource::HttpConnections;
+        let is_http = self.limits.resource == ResourceKind::HttpConnections;
         let answer = async move {
             let mut stream: Box<dyn Socket> = match tls {
                 Some((tls, port)) => tls::accept(tls, port, stream).await?.0,
@@ -711,7 +712,7 @@ mod tests {
     async fn http_connection_beyond_the_limit_gets_429_and_ends_no_watch() {
         let mut acceptor = acceptor(ConnectionLimits { connections: 1, ..HTTP_LIMITS }).await;
         let (client, mut watching) = pair(&mut acceptor).await;
-        let watch = watching.quota().watch_slot();
+        let watch = watching.quota().watch_permit(flotilla_types::shares::UNMETERED);
         for (path, status) in [("/v1", "HTTP/1.1 429 "), ("/healthz", "HTTP/1.1 200 ")] {
             let mut refused =
                 TcpStream::connect(client.peer_addr().expect("connected")).await.expect("connect");

@@ -19,7 +19,6 @@ pub mod metrics;
 pub mod quota;
 pub mod redis_listener;
 mod request_memory;
-pub mod shares;
 mod tls;
 
 /// A node's listener.

@@ -26,8 +26,8 @@
 //! connection that reads large values at a high rate is told to wait for permits too
 //! ([`ClientQuota::reads_need_permit`]).
 //!
-//! **Users.** All connections of one user together have only its [share](crate::shares) of the memory and of
-//! the permits.
+//! **Users.** All connections of one user together have only its [share](flotilla_env::resource) of the
+//! memory and of the permits.
 
 mod reads;
 mod users;
@@ -39,10 +39,11 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Pressure, Share};
+use flotilla_env::memory::{MemoryBudget, Pressure, Share};
+use flotilla_env::resource::{ConnectionCap, Exhausted, Permit, Resource};
 use flotilla_proto::kv_v1::Reply;
 use flotilla_types::GroupId;
-use flotilla_types::shares::Ledger;
+use flotilla_types::shares::{Account, Ledger, ResourceKind};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
@@ -51,7 +52,6 @@ use tonic::Status;
 
 pub use self::reads::ReadPermit;
 use self::users::ConnectionUser;
-use crate::shares::{Charge, Resource, Shares, Turn, UserQueue};
 
 /// The unsent replies of one connection at which its reads wait, or half of the share if that is less.
 const CLIENT_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -83,6 +83,13 @@ const LIMIT_BYTES_PER_READ: usize = 256 * 1024 * 1024;
 const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of watches that one connection may have at the gateway.
 pub const CLIENT_WATCHES_MAX: usize = 1024;
+/// The maximum number of watches on one node.
+pub const NODE_WATCHES_MAX: usize = 4096;
+/// The maximum number of calls that each of the two gRPC ports relays at a time. A connection to a target can
+/// carry them all.
+pub const RELAYED_CALLS_MAX: usize = 4096;
+/// The number of scripts that a node runs at a time.
+pub const SCRIPT_THREADS: usize = 4;
 /// The size from which a read counts as large.
 const LARGE_READ_BYTES: usize = 64 * 1024;
 /// The rate of large reads that async worker threads serve, and the length of a burst above that rate.
@@ -167,7 +174,7 @@ pub enum ReadPath {
 /// Divides a share of the node's memory, and its permits for expensive requests, among connections.
 pub struct NodeQuota {
     /// The unsent replies of all connections.
-    memory: Pool,
+    memory: Resource,
     budget: MemoryBudget,
     inline_reads: Semaphore,
     /// The group of each queued read that hangs.
@@ -179,8 +186,8 @@ pub struct NodeQuota {
     shed_at: Mutex<Option<Instant>>,
     clients: Mutex<Vec<Weak<Client>>>,
     stalls_checked_at: Mutex<Instant>,
-    permits: [Option<(UserQueue, Semaphore)>; Work::ALL.len()],
-    shares: Shares,
+    work: [Option<Resource>; Work::ALL.len()],
+    resources: [Resource; ResourceKind::ALL.len()],
     /// The large reads that ran on async worker threads.
     large_reads: LeakyBucket,
 }
@@ -207,8 +214,8 @@ struct Client {
     on_evicted: AtomicWaker,
     authenticated: AtomicBool,
     user: ConnectionUser,
-    watches: AtomicUsize,
-    permits: [Semaphore; Work::ALL.len()],
+    watches: ConnectionCap,
+    work: [ConnectionCap; Work::ALL.len()],
     large_reads: LeakyBucket,
 }
 
@@ -216,18 +223,7 @@ struct Client {
 pub struct Reservation {
     client: Arc<Client>,
     bytes: usize,
-    /// Dropped before the permit, which wakes the reads that wait.
-    _charge: Charge,
-    _memory: MemoryPermit,
-}
-
-/// Counts as a watch of a connection until it is dropped.
-pub struct WatchSlot(Arc<Client>);
-
-impl Drop for WatchSlot {
-    fn drop(&mut self) {
-        self.0.watches.fetch_sub(1, Ordering::AcqRel);
-    }
+    _memory: Permit,
 }
 
 /// The estimated memory of one gRPC call, until it is dropped. It includes the largest message so far,
@@ -257,10 +253,17 @@ impl Drop for Footprint {
     }
 }
 
-/// The right to run one expensive request, until it is dropped.
-pub struct Permit<'a> {
-    _permits: [Option<SemaphorePermit<'a>>; 2],
-    _turn: Turn,
+/// Returns a node's resource of `kind`.
+fn resource_of(kind: ResourceKind, budget: &MemoryBudget) -> Resource {
+    let capacity = match kind {
+        ResourceKind::Watches => NODE_WATCHES_MAX,
+        ResourceKind::RelayedCalls => RELAYED_CALLS_MAX,
+        ResourceKind::ScriptThreads => SCRIPT_THREADS,
+        // The others are pools, or their owners enforce their capacities and name them in each charge.
+        _ => 0,
+    };
+    let pool = Share::ALL.into_iter().map(|share| budget.pool(share)).find(|pool| pool.kind() == Some(kind));
+    pool.cloned().unwrap_or_else(|| Resource::counted_as(kind, capacity))
 }
 
 impl Default for NodeQuota {
@@ -283,10 +286,8 @@ impl NodeQuota {
             shed_at: Mutex::default(),
             clients: Mutex::default(),
             stalls_checked_at: Mutex::new(Instant::now()),
-            permits: Work::ALL.map(|work| {
-                work.node_permits_max(reads_max).map(|max| (UserQueue::new(max), Semaphore::new(max)))
-            }),
-            shares: Shares::default(),
+            work: Work::ALL.map(|work| work.node_permits_max(reads_max).map(Resource::new)),
+            resources: ResourceKind::ALL.map(|kind| resource_of(kind, budget)),
             large_reads: LeakyBucket::default(),
         }
     }
@@ -321,8 +322,13 @@ impl NodeQuota {
             on_evicted: AtomicWaker::new(),
             authenticated: AtomicBool::new(false),
             user: ConnectionUser::default(),
-            watches: AtomicUsize::new(0),
-            permits: Work::ALL.map(|work| Semaphore::new(work.connection_permits_max())),
+            watches: ConnectionCap::new(
+                CLIENT_WATCHES_MAX,
+                Some(self.resource(ResourceKind::Watches).clone()),
+            ),
+            work: Work::ALL.map(|work| {
+                ConnectionCap::new(work.connection_permits_max(), self.work[work as usize].clone())
+            }),
             large_reads: LeakyBucket::default(),
         });
         let mut clients = self.clients.lock();
@@ -432,15 +438,11 @@ impl Client {
 
     /// Returns the unsent replies of all connections of this one's user, or its own if it is unmetered.
     fn unsent_of_user(&self) -> usize {
-        self.node.shares.held(Resource::ConnectionBytes, self.user.account()).max(self.unsent())
+        self.node.memory.held_by(self.user.account()).max(self.unsent())
     }
 
     fn is_within_share(&self) -> bool {
-        self.node.shares.has_capacity(
-            Resource::ConnectionBytes,
-            self.user.account(),
-            self.node.memory.usable(),
-        )
+        self.node.memory.is_within_share(self.user.account())
     }
 
     fn record_progress(&self, bytes: usize) {
@@ -543,18 +545,12 @@ impl ClientQuota {
         if client.unsent.fetch_add(bytes, Ordering::AcqRel) <= CLIENT_BYTES_GUARANTEED {
             *client.progress.lock() = (Instant::now(), 0);
         }
-        let _charge = self.shares().charge(
-            Resource::ConnectionBytes,
-            client.user.account(),
-            bytes,
-            client.node.memory.usable(),
-        );
-        let _memory = client.node.memory.force_acquire(bytes);
+        let _memory = client.node.memory.force_acquire(client.user.account(), bytes);
         if client.node.memory.used() > client.node.hard_max() {
             client.node.evict_largest();
         }
         client.node.shed_if_critical();
-        Some(Reservation { client, bytes, _charge, _memory })
+        Some(Reservation { client, bytes, _memory })
     }
 
     /// Returns `buffer`, which counts as an unsent reply until its last clone is dropped.
@@ -631,25 +627,20 @@ impl ClientQuota {
     ///
     /// The caller must make progress whatever its client does, from this call until it drops the permit.
     /// Otherwise a client that does not read could keep the permit forever.
-    pub async fn permit(&self, work: Work) -> Permit<'_> {
-        // The semaphores are never closed.
-        let own = self.0.permits[work as usize].acquire().await.ok();
-        let Some((users, node)) = &self.0.node.permits[work as usize] else {
-            return Permit { _permits: [own, None], _turn: Turn::default() };
-        };
-        let _turn = users.turn(self.0.user.account()).await;
-        Permit { _permits: [own, node.acquire().await.ok()], _turn }
+    pub async fn permit(&self, work: Work) -> Permit {
+        self.0.work[work as usize].acquire(self.0.user.account()).await
     }
 
-    /// Counts one more watch. Returns `None` if the connection has [`CLIENT_WATCHES_MAX`] already.
-    pub fn watch_slot(&self) -> Option<WatchSlot> {
-        let others = self.0.watches.fetch_add(1, Ordering::AcqRel);
-        let slot = WatchSlot(self.0.clone());
-        (others < CLIENT_WATCHES_MAX).then_some(slot)
+    /// Returns the permit for one more watch of `account`.
+    ///
+    /// # Errors
+    /// Fails if the connection, the user or the node has its maximum of watches.
+    pub fn watch_permit(&self, account: Account) -> Result<Permit, Exhausted> {
+        self.0.watches.try_acquire(account)
     }
 
     pub(crate) fn has_watches(&self) -> bool {
-        self.0.watches.load(Ordering::Acquire) > 0
+        self.0.watches.is_used()
     }
 
     /// Returns whether this connection has recently read many large values.
@@ -677,16 +668,16 @@ impl ClientQuota {
 impl Reservation {
     /// Returns `buffer`, which keeps this reservation until its last clone is dropped.
     pub fn attach(self, buffer: Bytes) -> Bytes {
-        struct Reserved {
+        struct Counted {
             buffer: Bytes,
             _reservation: Reservation,
         }
-        impl AsRef<[u8]> for Reserved {
+        impl AsRef<[u8]> for Counted {
             fn as_ref(&self) -> &[u8] {
                 &self.buffer
             }
         }
-        Bytes::from_owner(Reserved { buffer, _reservation: self })
+        Bytes::from_owner(Counted { buffer, _reservation: self })
     }
 }
 
@@ -736,14 +727,16 @@ mod tests {
     const NODE_BYTES_SOFT_MAX: usize = 128 * 1024 * 1024;
     const VALUE_BYTES: usize = 8 * 1024 * 1024;
 
-    /// Reserves large replies for as long as the quota allows.
+    /// Counts large replies for as long as the quota allows.
     fn fill(client: &ClientQuota) -> Vec<Reservation> {
         std::iter::from_fn(|| client.has_memory(VALUE_BYTES).then(|| client.reserve(VALUE_BYTES))?).collect()
     }
 
     #[test]
-    fn each_class_indexes_its_own_semaphore() {
+    fn each_class_and_kind_indexes_its_own_resource() {
         assert!(Work::ALL.into_iter().enumerate().all(|(index, work)| work as usize == index));
+        let node = NodeQuota::default();
+        assert!(ResourceKind::ALL.into_iter().all(|kind| node.resource(kind).kind() == Some(kind)));
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,7 +7,6 @@ use flotilla_raft_store::{RaftServer, Store};
 use flotilla_server::auth::{Access, Enforcement};
 use flotilla_server::metrics::RequestMetrics;
 use flotilla_server::quota::NodeQuota;
-use flotilla_server::shares::Shares;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -66,8 +65,8 @@ pub struct NodeContext {
     pub peers: GroupClient,
     /// Authenticates and authorises callers.
     pub access: Access,
-    /// What each user holds of the node's resources.
-    pub shares: Shares,
+    /// Divides the node's resources among its connections and users.
+    pub quota: Arc<NodeQuota>,
     /// The request rate of each shard.
     pub loads: LoadTracker,
     /// The shard moves into and out of this node.
@@ -93,7 +92,7 @@ impl NodeContext {
         options: NodeOptions,
         env: Environment,
         store: Arc<Store>,
-        quota: &NodeQuota,
+        quota: Arc<NodeQuota>,
     ) -> Result<Arc<Self>, NodeError> {
         let cluster = identity.cluster;
         let settings = &options.settings;
@@ -122,7 +121,6 @@ impl NodeContext {
             jobs: JobCache::default(),
             controller: ControllerClient::new(env.clone(), topology.clone(), &options.controllers, cluster),
             peers: GroupClient::new(env.clone(), topology.clone(), cluster),
-            shares: quota.shares().clone(),
             moves: ShardMoves::new(topology.clone(), loads.clone(), move_limits),
             expiry: ExpiryPacer::default(),
             transactions: Transactions::new(env.clone(), cluster),
@@ -138,6 +136,7 @@ impl NodeContext {
             replicas,
             topology,
             access,
+            quota,
             loads,
         }))
     }

@@ -109,7 +109,7 @@ impl Collector for Sources {
             shares::encode(page, &report.shares)?;
         }
         cuts::encode(page, &self.context.replicas.write_holds)?;
-        watches::encode(page, &self.context.watches)?;
+        watches::encode(page, &self.context.watches, &self.context.quota)?;
         replicas::encode(page, &self.context, &report)?;
         storage::encode(page, &self.context, &report)?;
         memory::encode(page, &self.context)?;

@@ -80,11 +80,6 @@ fn encode_gateway(
         Some(("redis", operation, redis.filter(|redis| redis.has_operation(operation))?.requests()))
     });
     let all: Vec<_> = grpc.into_iter().chain(http).chain(redis).collect();
-    page.gauge(
-        "flotilla_gateway_watches",
-        "Open watches of the gateway's users.",
-        gateway.watches.count() as u64,
-    )?;
     page.counters(
         "flotilla_gateway_requests_total",
         "Requests of the gateway's users.",

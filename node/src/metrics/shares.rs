@@ -3,12 +3,12 @@
 use std::fmt;
 
 use flotilla_proto::kv_v1::ShareUsage;
-use flotilla_types::shares::Resource;
+use flotilla_types::shares::ResourceKind;
 
 use super::page::{Page, label};
 
 pub fn encode(page: &mut Page<'_>, usages: &[ShareUsage]) -> fmt::Result {
-    let series = Resource::ALL.map(|resource| {
+    let series = ResourceKind::ALL.map(|resource| {
         let usage = usages.iter().find(|usage| usage.resource == resource.name());
         (label("resource", resource.name()), usage.map_or(0.0, |it| it.held as f64 / it.share.max(1) as f64))
     });

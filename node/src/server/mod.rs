@@ -29,7 +29,6 @@ use flotilla_proto::monitor_v1::monitor_service_server::MonitorServiceServer;
 use flotilla_proto::redis_v1::redis_service_server::RedisServiceServer;
 use flotilla_redis::{NodeInfo, RedisServer};
 use flotilla_server::Port;
-use flotilla_server::quota::NodeQuota;
 use flotilla_server::redis_listener::RedisListener;
 use flotilla_types::limits::{COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tonic::service::Routes;
@@ -44,7 +43,6 @@ pub struct Servers {
     context: Arc<NodeContext>,
     pub gateway: Gateway,
     pub redis: RedisServer,
-    pub quota: Arc<NodeQuota>,
     metrics: Metrics,
     traffic: TrafficHistory,
 }
@@ -56,7 +54,7 @@ pub struct PortRoutes {
 }
 
 impl Servers {
-    pub fn new(context: Arc<NodeContext>, backups: &Backups, quota: Arc<NodeQuota>) -> Self {
+    pub fn new(context: Arc<NodeContext>, backups: &Backups) -> Self {
         let NodeContext { identity, options, .. } = &*context;
         let gateway = gateway::create(&context);
         let fsyncs = !options.settings.unsafe_no_fsync;
@@ -68,7 +66,7 @@ impl Servers {
             redis: options.redis.map(|_| redis.metrics()),
             migrations: backups.metrics.clone(),
         });
-        Self { context, gateway, redis, quota, metrics, traffic: TrafficHistory::default() }
+        Self { context, gateway, redis, metrics, traffic: TrafficHistory::default() }
     }
 
     /// Returns a new handler for clients' commands.
@@ -123,14 +121,14 @@ impl Servers {
         let context = &self.context;
         let spawner = &context.env.spawner;
         if context.access.is_enforced() {
-            spawner.spawn(self.quota.clone().close_revoked(context.access.clone()));
+            spawner.spawn(self.context.quota.clone().close_revoked(context.access.clone()));
         }
         if let Some(listener) = redis {
             let stop = context.replicas.shutdown_token().clone();
             spawner.spawn(self.redis.clone().serve(
                 listener,
                 context.env.tls.clone(),
-                self.quota.clone(),
+                self.context.quota.clone(),
                 stop,
             ));
         }
@@ -152,7 +150,7 @@ impl Servers {
             .merge(dashboard)
             .merge(flotilla_gateway::http::routes(self.gateway.clone()));
         let server = HttpServer { context: context.clone(), metrics: self.metrics.clone() };
-        let task = http::bind(address, server, api, self.quota.clone()).await?;
+        let task = http::bind(address, server, api, self.context.quota.clone()).await?;
         context.spawn_essential("the HTTP server", Box::pin(task));
         Ok(())
     }

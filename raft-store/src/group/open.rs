@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::failpoints::Failpoints;
-use flotilla_env::memory::{Pool, Share};
+use flotilla_env::memory::Share;
+use flotilla_env::resource::Resource;
 use flotilla_env::{Environment, Spawner};
 use flotilla_types::StateMachine;
 use futures::future::BoxFuture;
@@ -150,7 +151,7 @@ fn start_raft(
     log: Arc<ReplicaLog>,
     replica: Arc<dyn ErasedReplica>,
     seed: u64,
-    memory: Pool,
+    memory: Resource,
 ) -> BoxFuture<'static, Result<Raft, Fatal<C>>> {
     let log_store = LogStore { log: log.clone(), replica_for_invariants: Some(Arc::downgrade(&replica)) };
     let state_machine = RaftStateMachineImpl { replica, log, memory };

@@ -17,8 +17,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::failpoints::{Failpoints, failpoint};
-use flotilla_env::memory::{MemoryPermit, Pool, Share};
+use flotilla_env::memory::Share;
+use flotilla_env::resource::{Permit, Resource};
 use flotilla_proto::raft_v1 as pb;
+use flotilla_types::shares::UNMETERED;
 use flotilla_types::{StateMachine, Wire};
 use futures::future::{FutureExt, OptionFuture};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -58,7 +60,7 @@ struct Proposal<M: StateMachine> {
     queued_at: Instant,
     reply: oneshot::Sender<ProposeResult<M>>,
     /// The proposal's part of the group's limit and of the node's.
-    _permits: (MemoryPermit, Option<MemoryPermit>),
+    _permits: (Permit, Option<Permit>),
     _pending: PendingProposal,
 }
 
@@ -86,8 +88,8 @@ pub(crate) struct ProposalQueue<M: StateMachine> {
     counts: Arc<ProposalCounts>,
     /// Each entry in flight has a shared permit, and a pause has the exclusive one.
     permits: Arc<RwLock<()>>,
-    group_memory: Pool,
-    node_memory: Pool,
+    group_memory: Resource,
+    node_memory: Resource,
     raft_state: watch::Receiver<RaftState>,
     limits: GroupLimits,
     writer: Arc<LogWriter>,
@@ -104,7 +106,7 @@ impl<M: StateMachine> ProposalQueue<M> {
         peers: PeerClients,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (queue, receiver) = mpsc::channel(limits.queue_proposals_max.max(1));
-        let group_memory = Pool::new(limits.queue_bytes_max);
+        let group_memory = Resource::new(limits.queue_bytes_max);
         let timeout = Duration::from_millis(peers.timings.propose_ms_max);
         let limits = limits.clone();
         let writer = store.writer.clone();
@@ -183,9 +185,9 @@ impl<M: StateMachine> ProposalQueue<M> {
         if self.writer.is_full() || self.faults.fires(failpoint::REFUSED_PROPOSAL) {
             return Err(overloaded());
         }
-        let own = self.group_memory.try_acquire(bytes).ok_or_else(overloaded)?;
+        let own = self.group_memory.try_acquire(UNMETERED, bytes).map_err(|_| overloaded())?;
         let shared = (self.group_memory.used() > QUEUE_BYTES_GUARANTEED)
-            .then(|| self.node_memory.try_acquire(bytes).ok_or_else(overloaded));
+            .then(|| self.node_memory.try_acquire(UNMETERED, bytes).map_err(|_| overloaded()));
         let _permits = (own, shared.transpose()?);
         let (reply, reply_receiver) = oneshot::channel();
         self.counts.started.fetch_add(1, Ordering::SeqCst);

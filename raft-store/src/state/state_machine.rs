@@ -3,7 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
-use flotilla_env::memory::{MemoryPermit, Pool};
+use flotilla_env::resource::{Permit, Resource};
+use flotilla_types::shares::UNMETERED;
 use futures::future::OptionFuture;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -24,14 +25,14 @@ pub(crate) struct RaftStateMachineImpl {
     pub replica: Arc<dyn ErasedReplica>,
     pub log: Arc<ReplicaLog>,
     /// The memory for the large or expensive batches of all of the node's replicas.
-    pub memory: Pool,
+    pub memory: Resource,
 }
 
 impl RaftStateMachineImpl {
     /// Waits for the memory to apply a large or expensive batch. It takes at most half of the pool, so that
     /// one replica whose storage hangs does not block the others.
-    async fn large_batch_permit(&self) -> MemoryPermit {
-        self.memory.acquire(BATCH_WORK_BYTES_MAX.min(self.memory.usable() / 2)).await
+    async fn large_batch_permit(&self) -> Permit {
+        self.memory.acquire(UNMETERED, BATCH_WORK_BYTES_MAX.min(self.memory.usable() / 2)).await
     }
 
     /// Waits while the node's write buffers exceed their budget.

@@ -95,8 +95,7 @@ fn load<'a>(
     let account = state.caller().account();
     let load = async move {
         permission.map_err(error::reply)?;
-        let _turn = scripts.0.load_users.turn(account).await;
-        let permit = Arc::clone(&scripts.0.loads).acquire_owned().await;
+        let permit = scripts.0.loads.acquire(account, 1).await;
         let source = scripts.add(&args[2], Origin::Load, account)?;
         // The thread keeps the permit, because it goes on if this future is dropped.
         let thread = Process::current().spawn_blocking(move || {

@@ -32,12 +32,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::memory::{Pool, Share};
+use flotilla_env::memory::Share;
+use flotilla_env::resource::Resource;
 use flotilla_env::{Environment, Random};
 use flotilla_server::auth::Caller;
-use flotilla_server::shares::{Account, UserQueue};
+use flotilla_server::quota::SCRIPT_THREADS;
+use flotilla_types::shares::{Account, UNMETERED};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use self::cache::{Cache, Origin};
 pub(super) use self::commands::COMMANDS;
@@ -46,7 +47,6 @@ use self::source::{Sha, Source, Writes};
 use self::vm::Vm;
 use super::command::{Flags, Request, Script};
 use super::error;
-use super::executor::SCRIPT_THREADS;
 use super::overlay::{Overlay, Stop};
 use super::value::Value;
 
@@ -61,11 +61,10 @@ struct Inner {
     /// Those of all VMs, for `SCRIPT KILL`.
     controls: Mutex<Vec<Weak<Control>>>,
     /// Lets one `SCRIPT LOAD` compile at a time.
-    loads: Arc<Semaphore>,
-    load_users: UserQueue,
+    loads: Resource,
     random: Arc<dyn Random>,
     /// Each run counts as the memory that it may allocate.
-    memory: Pool,
+    memory: Resource,
     /// Held by the one run that may allocate [`Scripts::large_run_bytes`].
     large_run: Mutex<()>,
 }
@@ -91,8 +90,7 @@ impl Scripts {
             cache: Mutex::default(),
             idle: Mutex::default(),
             controls: Mutex::default(),
-            loads: Arc::new(Semaphore::new(1)),
-            load_users: UserQueue::new(1),
+            loads: Resource::new(1),
             random: Arc::clone(&env.random),
             memory: env.memory.pool(Share::Scripts).clone(),
             large_run: Mutex::default(),
@@ -223,7 +221,7 @@ impl Script for Eval {
         } else {
             None
         };
-        let _memory = self.scripts.0.memory.force_acquire(bytes_max);
+        let _memory = self.scripts.0.memory.force_acquire(UNMETERED, bytes_max);
         let mut vm = self.scripts.take_vm()?;
         let result = vm.run(self, bytecode, overlay);
         if vm.is_reusable(self.scripts.run_bytes()) {

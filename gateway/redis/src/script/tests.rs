@@ -3,7 +3,7 @@
 
 use flotilla_client::Reply;
 use flotilla_env::memory::{LIMIT_BYTES_MIN, MemoryBudget};
-use flotilla_server::shares::UNMETERED;
+use flotilla_types::shares::UNMETERED;
 
 use super::cache::{SCRIPTS_MAX, TEXT_BYTES_MAX};
 use super::convert::REPLY_DEPTH_MAX;

@@ -4,7 +4,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_env::memory::Pool;
+use flotilla_env::resource::Resource;
 use flotilla_proto::kv_v1::Compare;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_types::keys::{RESERVED_MESSAGE, split_database};
@@ -247,7 +247,7 @@ fn cache_stays_within_its_memory_and_keeps_the_page_in_use() {
     let rows = take(&mut with_list(2000).store.0.lock().rows);
     let pages = rows.into_iter().filter(|(key, _)| split_database(key).is_none());
     let pages: Vec<(Bytes, Page)> = pages.map(|(key, row)| (key, Page::decode(row.0).unwrap())).collect();
-    let memory = Pool::new(200_000);
+    let memory = Resource::new(200_000);
     let cache = PageCache::new(memory.clone());
     for (key, page) in &pages {
         cache.set(key.clone(), Some(page.clone()));

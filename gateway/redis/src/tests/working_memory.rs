@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use flotilla_env::memory::{LIMIT_BYTES_MIN, MemoryBudget, Share};
+use flotilla_types::shares::UNMETERED;
 
 use super::{Client, call};
-use crate::working_memory::WorkingMemory;
+use crate::working_memory::Meter;
 
 #[test]
 fn short_command_with_much_work_waits_for_memory_and_takes_effect_once() {
@@ -15,8 +16,8 @@ fn short_command_with_much_work_waits_for_memory_and_takes_effect_once() {
     let numbers: Vec<String> = (0..100).map(|number| number.to_string()).collect();
     let numbers = numbers.join(" ");
     client.check(&[(&format!("sadd s {numbers}"), "100"), (&format!("xadd x 1 {numbers}"), "1-0")]);
-    let pool = client.state.borrow().executor().gateway().env().memory.pool(Share::Scripts).clone();
-    let taken = pool.force_acquire(pool.capacity());
+    let pool = client.state.borrow().executor().working_memory().clone();
+    let taken = pool.force_acquire(UNMETERED, pool.capacity());
     for command in [
         "lrange long 0 -1",
         "eval redis.pcall('lrange','long',0,-1) 0",
@@ -47,11 +48,11 @@ fn short_command_with_much_work_waits_for_memory_and_takes_effect_once() {
 async fn command_stays_within_the_share_and_fails_beyond_it_without_waiting() {
     let budget = MemoryBudget::new(LIMIT_BYTES_MIN);
     let share = budget.bytes(Share::Scripts);
-    let memory = WorkingMemory::new(&budget);
-    let mut meter = memory.meter();
+    let memory = budget.pool(Share::Scripts);
+    let mut meter = Meter::new(memory);
     assert!(meter.charge(share + 1).is_err() && meter.shortage().is_none());
     assert!(meter.charge(share).is_err() && meter.shortage() == Some(share));
-    let mut meter = memory.acquire(call().caller.account(), share, call().deadline()).await.unwrap();
+    let mut meter = Meter::acquire(memory, UNMETERED, share, call().deadline()).await.unwrap();
     assert!(meter.charge(share).is_ok());
-    assert_eq!(budget.pool(Share::Scripts).used(), share);
+    assert_eq!(memory.used(), share);
 }

@@ -149,7 +149,7 @@ impl Access {
     }
 
     /// Returns the name of the user who has `account`, unless that user is disabled or deleted.
-    pub fn user_of(&self, account: crate::shares::Account) -> Option<String> {
+    pub fn user_of(&self, account: flotilla_types::shares::Account) -> Option<String> {
         self.0.policy.borrow().users.as_ref()?.name_of(account).cloned()
     }
 

@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use flotilla_env::Spawner;
+use flotilla_env::resource::Permit;
 use flotilla_types::GroupId;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{ClientQuota, Permit, Work};
+use super::{ClientQuota, Work};
 
 /// The time after which a read counts as hung.
 const HUNG_READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -66,7 +67,7 @@ impl ClientQuota {
         granted.await.ok()
     }
 
-    async fn permit_when_not_hung(&self, gid: GroupId) -> Permit<'_> {
+    async fn permit_when_not_hung(&self, gid: GroupId) -> Permit {
         let mut hung_reads = self.0.node.hung_reads.subscribe();
         loop {
             // This cannot fail, because the node keeps the sender alive.

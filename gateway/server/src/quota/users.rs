@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use flotilla_env::resource::{Exhausted, Permit, Resource};
+use flotilla_types::shares::{Account, ResourceKind, UNMETERED, Usage};
 use parking_lot::Mutex;
 use tonic::Code;
 
 use super::{CLIENT_CALLS_GUARANTEED, Client, ClientQuota, NodeQuota};
 use crate::auth::{Access, Caller};
-use crate::shares::{Account, Charge, Resource, ShareExhausted, Shares, UNMETERED};
 
 /// How long a connection outlives its credential, so that its calls can end with their outcome or the reason.
 const CLOSE_DELAY: Duration = Duration::from_secs(2);
@@ -20,7 +21,7 @@ const CLOSE_DELAY: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct ConnectionUser {
     /// What the connection counts as, and how many its port admits.
-    port: OnceLock<(Resource, usize)>,
+    port: OnceLock<(ResourceKind, usize)>,
     login: Mutex<Login>,
     account: AtomicU64,
 }
@@ -28,9 +29,9 @@ pub(super) struct ConnectionUser {
 #[derive(Default)]
 struct Login {
     caller: Option<Caller>,
-    charge: Option<Charge>,
+    charge: Option<Permit>,
     /// A charge for each admitted gRPC call beyond the guaranteed ones.
-    calls: Vec<Charge>,
+    calls: Vec<Permit>,
 }
 
 impl ConnectionUser {
@@ -53,10 +54,10 @@ impl Client {
 
     /// Charges an open call to `account`. This follows its authentication, because a new connection can open
     /// many calls before it has a user.
-    fn charge_call(&self, login: &mut Login, account: Account) -> Result<(), ShareExhausted> {
+    fn charge_call(&self, login: &mut Login, account: Account) -> Result<(), Exhausted> {
         if account != UNMETERED && login.calls.len() < self.shared_calls() {
-            let node = &self.node;
-            login.calls.push(node.shares.try_charge(Resource::GrpcCalls, account, 1, node.calls_max())?);
+            let calls = self.node.resource(ResourceKind::GrpcCalls);
+            login.calls.push(calls.try_charge(account, 1, self.node.calls_max())?);
         }
         Ok(())
     }
@@ -69,9 +70,14 @@ impl Client {
 }
 
 impl NodeQuota {
-    /// Returns what the users hold of the node's resources.
-    pub fn shares(&self) -> &Shares {
-        &self.shares
+    /// Returns the node's resource of `kind`.
+    pub fn resource(&self, kind: ResourceKind) -> &Resource {
+        &self.resources[kind as usize]
+    }
+
+    /// Returns the usage of the largest user of each resource.
+    pub fn largest_usages(&self) -> Vec<(ResourceKind, Usage)> {
+        self.resources.iter().filter_map(|resource| resource.kind().zip(resource.largest_usage())).collect()
     }
 
     /// Closes the connections whose credentials `access` no longer accepts, until the future is dropped.
@@ -95,27 +101,27 @@ impl NodeQuota {
 }
 
 impl ClientQuota {
-    /// Returns what the users hold of the node's resources.
-    pub fn shares(&self) -> &Shares {
-        &self.0.node.shares
+    /// Returns the node's resource of `kind`.
+    pub fn resource(&self, kind: ResourceKind) -> &Resource {
+        self.0.node.resource(kind)
     }
 
-    /// Makes the connection count as one of `capacity` of `resource` once it has a user.
-    pub(crate) fn set_port(&self, resource: Resource, capacity: usize) {
-        self.0.user.port.get_or_init(|| (resource, capacity));
+    /// Makes the connection count as one of `capacity` of `kind` once it has a user.
+    pub(crate) fn set_port(&self, kind: ResourceKind, capacity: usize) {
+        self.0.user.port.get_or_init(|| (kind, capacity));
     }
 
     /// Makes `caller`, who has been authenticated, the connection's user. Every gRPC call does so once.
     ///
     /// # Errors
     /// Fails, and keeps the previous user, if `caller` has its share of the connections or calls already.
-    pub fn log_in(&self, caller: &Caller) -> Result<(), ShareExhausted> {
+    pub fn log_in(&self, caller: &Caller) -> Result<(), Exhausted> {
         let user = &self.0.user;
         let account = caller.account();
         let mut login = user.login.lock();
         self.0.charge_call(&mut login, account)?;
-        if let Some(&(resource, capacity)) = user.port.get().filter(|_| account != user.account()) {
-            login.charge = Some(self.shares().try_charge(resource, account, 1, capacity)?);
+        if let Some(&(kind, capacity)) = user.port.get().filter(|_| account != user.account()) {
+            login.charge = Some(self.resource(kind).try_charge(account, 1, capacity)?);
         }
         login.caller = Some(caller.clone());
         user.account.store(account, Ordering::Relaxed);

@@ -10,12 +10,14 @@ use bytes::Bytes;
 use flotilla_cloud_migration::{CounterRange, Job, JobTarget, WriteIncrementRequest, WriteIncrementResponse};
 use flotilla_dump::{IncrementObject, ShardRows};
 use flotilla_env::Environment;
-use flotilla_env::memory::{MemoryPermit, Pool, Share};
+use flotilla_env::memory::Share;
+use flotilla_env::resource::{Permit, Resource};
 use flotilla_node_data::replica::{HostedReplica, Replicas};
 use flotilla_objstore::{ObjstoreError, Target, WriteMode};
 use flotilla_proto::kv_v1::{Code, Reply, Row};
 use flotilla_shardkv::ChangedRows;
 use flotilla_types::limits::SHARDS_MAX;
+use flotilla_types::shares::UNMETERED;
 use flotilla_types::{EngineError, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -46,7 +48,7 @@ pub struct IncrementWriter {
 struct CallPermit {
     /// The memory of the rows at which its object is closed.
     object_bytes: usize,
-    _memory: MemoryPermit,
+    _memory: Permit,
     _call: OwnedSemaphorePermit,
 }
 
@@ -92,13 +94,17 @@ impl IncrementWriter {
     }
 
     /// Charges a call to `pool`. A single call is always admitted, because a cutover may be waiting for it.
-    fn admit(&self, pool: &Pool) -> Option<CallPermit> {
+    fn admit(&self, pool: &Resource) -> Option<CallPermit> {
         let call = self.calls.clone().try_acquire_owned().ok()?;
         // The last page can exceed the size of the object.
         let copy_bytes = (pool.usable() / OBJECT_COPIES).clamp(2 * PAGE_BYTES, OBJECT_BYTES_MAX + PAGE_BYTES);
         let bytes = OBJECT_COPIES * copy_bytes;
         let is_single = self.calls.available_permits() == CALLS_MAX - 1;
-        let memory = if is_single { pool.force_acquire(bytes) } else { pool.try_acquire(bytes)? };
+        let memory = if is_single {
+            pool.force_acquire(UNMETERED, bytes)
+        } else {
+            pool.try_acquire(UNMETERED, bytes).ok()?
+        };
         Some(CallPermit { object_bytes: copy_bytes - PAGE_BYTES, _memory: memory, _call: call })
     }
 

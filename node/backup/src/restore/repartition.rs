@@ -12,6 +12,7 @@ use flotilla_proto::kv_v1::{Row, ShardClock};
 use flotilla_shardkv::api::RowKind as KvRowKind;
 use flotilla_shardkv::api::restore::RestoreRows;
 use flotilla_shardkv::export::ExportRow;
+use flotilla_types::shares::UNMETERED;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use prost::Message;
 
@@ -111,7 +112,7 @@ impl<'r> Repartitioner<'r> {
     /// Fails if the file cannot be read or is corrupt, or a group is unreachable or refuses a batch.
     pub async fn import(mut self, open: impl FnOnce() -> DumpStream) -> Result<(), RestoreError> {
         let pool = self.importer.restorer.env.memory.pool(Share::Backups);
-        let _memory = pool.acquire(self.memory_bytes).await;
+        let _memory = pool.acquire(UNMETERED, self.memory_bytes).await;
         let mut items = open();
         while let Some(item) = items.next().await? {
             match item {

@@ -6,12 +6,14 @@
 use std::collections::BTreeMap;
 
 use flotilla_dump::{Point, ShardMetadata, ShardRows};
-use flotilla_env::memory::{MemoryPermit, Pool, Share};
+use flotilla_env::memory::Share;
+use flotilla_env::resource::{Permit, Resource};
 use flotilla_objstore::Target;
 use flotilla_proto::kv_v1::Row;
 use flotilla_proto::restore_v1::step_request::Step;
 use flotilla_shardkv::api::restore::{FollowRestore, FollowStep, RestoreRows, StagedBatch};
 use flotilla_shardkv::export::{overlapping_shards, shard_of_row};
+use flotilla_types::shares::UNMETERED;
 use flotilla_types::{GroupId, ShardId};
 use futures::future::try_join_all;
 use prost::Message;
@@ -86,7 +88,7 @@ impl<'g> Round<'g> {
         let pool = restorer.env.memory.pool(Share::Backups);
         let mut remaining = &objects[..];
         while !remaining.is_empty() {
-            let permits = reserve_objects(pool, remaining.len().min(restorer.files_max));
+            let permits = acquire_objects(pool, remaining.len().min(restorer.files_max));
             let (chunk, rest) = remaining.split_at(permits.len());
             remaining = rest;
             let reads: Vec<_> =
@@ -172,9 +174,9 @@ impl<'g> Round<'g> {
 
 /// Returns one permit for each object that may be read now, from 1 to `count_max`. The first also covers the
 /// batches. It never waits, because most objects are tiny and a cutover may be waiting for this one.
-fn reserve_objects(pool: &Pool, count_max: usize) -> Vec<MemoryPermit> {
-    let mut permits = vec![pool.force_acquire(OBJECT_MEMORY_BYTES + BUFFERED_BYTES_MAX)];
-    permits.extend((1..count_max).map_while(|_| pool.try_acquire(OBJECT_MEMORY_BYTES)));
+fn acquire_objects(pool: &Resource, count_max: usize) -> Vec<Permit> {
+    let mut permits = vec![pool.force_acquire(UNMETERED, OBJECT_MEMORY_BYTES + BUFFERED_BYTES_MAX)];
+    permits.extend((1..count_max).map_while(|_| pool.try_acquire(UNMETERED, OBJECT_MEMORY_BYTES).ok()));
     permits
 }
 
@@ -194,7 +196,7 @@ mod tests {
         ] {
             let budget = MemoryBudget::new(limit_mib << 20);
             budget.set_pressure(pressure);
-            assert_eq!(reserve_objects(budget.pool(Share::Backups), 6).len(), objects);
+            assert_eq!(acquire_objects(budget.pool(Share::Backups), 6).len(), objects);
         }
     }
 }

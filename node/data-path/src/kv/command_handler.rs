@@ -13,16 +13,16 @@ use flotilla_raft_store::Group;
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::{Operation, Outcome};
 use flotilla_server::quota::ClientQuota;
-use flotilla_server::shares::Account;
 use flotilla_shardkv::{ShardKv, is_expiry_conflict};
 use flotilla_types::keys::RESERVED_MESSAGE;
+use flotilla_types::shares::Account;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::REQUEST_BYTES_MIN;
 use super::lock_queue::hide_key_locked;
 use super::parked::{ParkState, ParkedRequests, wait_for_thaw};
 use super::reply::{denied, invalid, timed_out, wrong_leader};
-use super::shares::{Activity, PoolShares};
 use super::test_hooks::TestHooks;
 use crate::NodeContext;
 use crate::load::OpClass;
@@ -42,7 +42,6 @@ pub type Reservers = Arc<dyn Fn(Account) -> Option<Reserver> + Send + Sync>;
 pub struct CommandHandler {
     pub(crate) context: Arc<NodeContext>,
     parked: ParkedRequests,
-    pub(super) pools: Arc<PoolShares>,
     pub(super) hooks: TestHooks,
     pub(super) reservers: Reservers,
     /// The quota of the connection that this clone serves; see [`CommandHandler::for_request`].
@@ -120,10 +119,6 @@ impl CommandHandler {
     pub fn new(context: Arc<NodeContext>, reservers: Reservers) -> Self {
         Self {
             parked: ParkedRequests::default(),
-            pools: Arc::new(PoolShares {
-                shares: context.shares.clone(),
-                memory: context.env.memory.clone(),
-            }),
             hooks: TestHooks { node: context.identity.node, faults: context.env.failpoints.clone() },
             reservers,
             quota: ClientQuota::standalone(),
@@ -177,9 +172,10 @@ impl CommandHandler {
 
     /// Parks a write until its group thaws, and returns whether to retry it.
     async fn park_until_thaw(&self, routed: &RoutedCommand) -> bool {
-        let bytes = routed.op.footprint();
-        let Ok(_charge) = self.pools.charge(Activity::ThawWait, routed.account, bytes) else { return false };
-        wait_for_thaw(self.pools.memory.pool(Share::ThawWaits), &routed.group, bytes, routed.deadline).await
+        let bytes = routed.op.footprint().max(REQUEST_BYTES_MIN);
+        let pool = self.context.env.memory.pool(Share::ThawWaits);
+        let Ok(_permit) = pool.try_acquire(routed.account, bytes) else { return false };
+        wait_for_thaw(&routed.group, routed.deadline).await
     }
 
     /// Records the final reply to a command, which was ready at `now`.

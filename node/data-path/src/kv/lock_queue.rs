@@ -21,19 +21,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_env::failpoints::Failpoints;
 use flotilla_env::histogram::{Histogram, HistogramSnapshot};
-use flotilla_env::memory::{MemoryBudget, MemoryPermit, Pool, Share};
+use flotilla_env::memory::{MemoryBudget, Share};
 use flotilla_env::progress;
+use flotilla_env::resource::{Permit, Resource};
 use flotilla_proto::kv_v1::txn::{AttemptId, IntentId, LockConflict, Prepare};
 use flotilla_proto::kv_v1::{Code, Delete, Reply, Txn, op};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::ShardId;
+use flotilla_types::shares::Account;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::REQUEST_BYTES_MIN;
 use super::reservations::Scope;
+use super::shares::pool_refusal;
 use crate::code_probe;
 
 /// How often a ticket checks whether it still has to wait.
@@ -75,7 +78,7 @@ pub(super) struct LockQueue(Arc<Shared>);
 
 struct Shared {
     claims: Mutex<Claims>,
-    memory: Pool,
+    memory: Resource,
     waits: Histogram,
     failpoints: Failpoints,
 }
@@ -103,7 +106,7 @@ pub(super) struct Ticket {
     prepare: Option<AttemptId>,
     wait_deadline: Instant,
     has_proceeded: bool,
-    _permit: MemoryPermit,
+    _permit: Permit,
 }
 
 impl LockQueue {
@@ -115,18 +118,20 @@ impl LockQueue {
     /// Queues a request of `bytes` that has met a lock. Later prepares of `keys` wait for it.
     pub fn enter<'k>(
         &self,
+        account: Account,
         keys: impl IntoIterator<Item = &'k Bytes>,
         bytes: usize,
         wait_deadline: Instant,
     ) -> Result<Ticket, Reply> {
-        self.issue(keys.into_iter().map(|key| (key.clone(), Claim::Unlocked)).collect(), bytes, wait_deadline)
+        let claims = keys.into_iter().map(|key| (key.clone(), Claim::Unlocked)).collect();
+        self.issue(account, claims, bytes, wait_deadline)
     }
 
     /// Queues the commit of `part`. Its coordinator has counted the memory, and must leave this pool to the
     /// prepares that it waits for.
     pub fn enter_commit(&self, part: &Txn, wait_deadline: Instant) -> Ticket {
         let claims = part.keys().map(|key| (key.clone(), Claim::Unlocked)).collect();
-        self.insert(claims, self.0.memory.force_acquire(0), wait_deadline).with_size(part.footprint())
+        self.insert(claims, Permit::default(), wait_deadline).with_size(part.footprint())
     }
 
     /// Queues a `Prepare`.
@@ -138,31 +143,30 @@ impl LockQueue {
                 *claim = Claim::Exclusive;
             }
         }
-        let mut ticket = self.issue(claims, prepare.part.footprint(), wait_deadline)?;
+        let mut ticket = self.issue(prepare.account, claims, prepare.part.footprint(), wait_deadline)?;
         ticket.prepare = Some(prepare.attempt);
         Ok(ticket)
     }
 
     fn issue(
         &self,
+        account: Account,
         claims: BTreeMap<Bytes, Claim>,
         bytes: usize,
         wait_deadline: Instant,
     ) -> Result<Ticket, Reply> {
-        let permit = self.0.memory.try_acquire(bytes.max(REQUEST_BYTES_MIN)).ok_or_else(|| {
+        let full = || {
             let message = "too many requests are waiting for the locks of transactions on this node: retry, \
                            and see `flotilla status` if it lasts";
             Reply { retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(Code::Overloaded, message) }
-        })?;
+        };
+        let permit = self.0.memory.try_acquire(account, bytes.max(REQUEST_BYTES_MIN));
+        let permit = permit.map_err(|exhausted| pool_refusal(&exhausted, full))?;
         Ok(self.insert(claims, permit, wait_deadline).with_size(bytes))
     }
 
     /// Records a write that waits for a reservation, for [`LockQueue::wait_for_tickets`].
-    pub fn enter_deferred<'k>(
-        &self,
-        keys: impl IntoIterator<Item = &'k Bytes>,
-        permit: MemoryPermit,
-    ) -> Ticket {
+    pub fn enter_deferred<'k>(&self, keys: impl IntoIterator<Item = &'k Bytes>, permit: Permit) -> Ticket {
         self.insert(
             keys.into_iter().map(|key| (key.clone(), Claim::Deferred)).collect(),
             permit,
@@ -185,12 +189,7 @@ impl LockQueue {
         }
     }
 
-    fn insert(
-        &self,
-        claims: BTreeMap<Bytes, Claim>,
-        _permit: MemoryPermit,
-        wait_deadline: Instant,
-    ) -> Ticket {
+    fn insert(&self, claims: BTreeMap<Bytes, Claim>, _permit: Permit, wait_deadline: Instant) -> Ticket {
         let mut all = self.0.claims.lock();
         let dropped = CancellationToken::new();
         all.tickets += 1;
@@ -380,6 +379,7 @@ pub(super) fn hide_key_locked(mut reply: Reply) -> Reply {
 #[cfg(test)]
 mod tests {
     use flotilla_proto::kv_v1::{Get, Op};
+    use flotilla_types::shares::UNMETERED;
 
     use super::*;
 
@@ -395,7 +395,7 @@ mod tests {
         let queue = LockQueue::new(&MemoryBudget::default(), Failpoints::none());
         let reader = || prepare(&queue, op::Kind::Get(Get { key: KEY, any_type: false }));
         let writer = |key| prepare(&queue, op::Kind::Delete(Delete { key }));
-        let plain = || queue.enter([&KEY], 0, Instant::now()).expect("space");
+        let plain = || queue.enter(UNMETERED, [&KEY], 0, Instant::now()).expect("space");
         let mut tickets = vec![
             reader(),
             reader(),
@@ -420,7 +420,7 @@ mod tests {
     #[tokio::test]
     async fn full_queue_refuses_further_requests() {
         let queue = LockQueue::new(&MemoryBudget::default(), Failpoints::none());
-        let enter = || queue.enter([&KEY], 8 << 20, Instant::now());
+        let enter = || queue.enter(UNMETERED, [&KEY], 8 << 20, Instant::now());
         let tickets: Vec<Ticket> = std::iter::from_fn(|| enter().ok()).take(100).collect();
         assert_eq!((tickets.len(), enter().err().map(|refusal| refusal.code())), (8, Some(Code::Overloaded)));
     }
@@ -429,7 +429,7 @@ mod tests {
     async fn attempt_is_extended_only_beside_a_large_request_and_not_for_an_old_lock() {
         let queue = LockQueue::new(&MemoryBudget::default(), Failpoints::none());
         let enter = |key: &'static str, bytes: usize| {
-            queue.enter([&Bytes::from(key)], bytes, Instant::now()).expect("a ticket")
+            queue.enter(UNMETERED, [&Bytes::from(key)], bytes, Instant::now()).expect("a ticket")
         };
         let small = enter("key", 0);
         let large = enter("key", 64 * 1024);

@@ -11,7 +11,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::memory::Pool;
 use flotilla_proto::kv_v1::ShardPhase;
 use flotilla_raft_store::{Group, RaftState, Role};
 use flotilla_shardkv::{Action, ShardKv};
@@ -30,12 +29,11 @@ const ELECTION_TIME_MAX: Duration = Duration::from_secs(4);
 /// The maximum number of parked requests on this node. Further requests get their refusal at once.
 const PARKED_MAX: usize = 4096;
 
-/// Parks a write of `bytes` until the group thaws or this replica stops leading it.
+/// Parks a write until the group thaws or this replica stops leading it.
 ///
-/// Returns whether to retry. It returns false if too many writes are parked, or once only a tenth of the
-/// time until `deadline` is left, so that the caller gets a definite refusal instead of a timeout.
-pub async fn wait_for_thaw(memory: &Pool, group: &Group<ShardKv>, bytes: usize, deadline: Instant) -> bool {
-    let Some(_permit) = memory.try_acquire(bytes.max(super::REQUEST_BYTES_MIN)) else { return false };
+/// Returns whether to retry. It returns false once only a tenth of the time until `deadline` is left, so that
+/// the caller gets a definite refusal instead of a timeout.
+pub async fn wait_for_thaw(group: &Group<ShardKv>, deadline: Instant) -> bool {
     let mut raft_state = group.watch();
     let thawed = async {
         while group.is_leader() && group.machine().is_frozen() && !group.machine().is_fenced() {

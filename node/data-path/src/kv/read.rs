@@ -15,7 +15,6 @@ use super::command_handler::{CommandHandler, RoutedCommand, WAIT_TENTHS, timeout
 use super::expiry::DueKeys;
 use super::lock_queue::hide_key_locked;
 use super::reply::{denied, read_refusal};
-use super::shares::Activity;
 use crate::code_probe;
 use crate::load::OpClass;
 
@@ -115,8 +114,8 @@ impl CommandHandler {
         conflict: LockConflict,
         wait_deadline: Instant,
     ) -> Result<(), Reply> {
-        let _charge = self.pools.charge(Activity::LockWait, account, 0)?;
-        self.context.transactions.locks().enter([], 0, wait_deadline)?.wait_for(group, conflict).await
+        let locks = self.context.transactions.locks();
+        locks.enter(account, [], 0, wait_deadline)?.wait_for(group, conflict).await
     }
 }
 

@@ -28,14 +28,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_env::Spawner;
 use flotilla_env::failpoints::failpoint;
-use flotilla_env::memory::{MemoryPermit, Share};
+use flotilla_env::memory::{MemoryBudget, Share};
+use flotilla_env::resource::Permit;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Contender, Holder, Op, Reply, ReserveRequest, ReserveResponse, command};
 use flotilla_raft_store::Group;
-use flotilla_server::shares::{Account, Charge};
 use flotilla_shardkv::ShardKv;
 use flotilla_types::keys::has_prefix;
 use flotilla_types::limits::OTHER_USER_WAIT_MAX;
+use flotilla_types::shares::Account;
 use flotilla_types::{GroupId, shard_of_key};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -49,7 +50,6 @@ use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, RoutedCommand, timeout};
 use super::lock_queue::Ticket;
 use super::reply::{commit, invalid, wrong_leader};
-use super::shares::{Activity, PoolShares};
 
 /// The bounds of a lease. The longest covers one run of a script.
 const LEASE_MIN: Duration = Duration::from_millis(250);
@@ -123,7 +123,7 @@ struct Lease {
     ended: CancellationToken,
     /// A child of `ended`, which is also cancelled, and then replaced, when only some keys are released.
     released: CancellationToken,
-    memory: Vec<(Charge, MemoryPermit)>,
+    memory: Vec<Permit>,
 }
 
 /// A [`Contender`], with its times on this node's clock.
@@ -305,13 +305,13 @@ impl Reservations {
     /// there is no memory for them, the holder goes on without a reservation.
     async fn acquire(
         &self,
-        pools: &PoolShares,
+        memory: &MemoryBudget,
         holder: Holder,
         request: &ReserveRequest,
     ) -> Result<Vec<Bytes>, Reply> {
         let waiter = Waiter::new(&request.contender);
         let duration = lease_duration(request);
-        self.enqueue(&mut self.table.lock(), pools, holder, request);
+        self.enqueue(&mut self.table.lock(), memory, holder, request);
         loop {
             let now = Instant::now();
             let blocker = {
@@ -329,7 +329,7 @@ impl Reservations {
         }
     }
 
-    fn enqueue(&self, table: &mut Table, pools: &PoolShares, holder: Holder, request: &ReserveRequest) {
+    fn enqueue(&self, table: &mut Table, memory: &MemoryBudget, holder: Holder, request: &ReserveRequest) {
         let account = request.contender.account;
         let keys = &request.keys;
         table.latest_ms = table.latest_ms.max(holder.time_ms);
@@ -353,13 +353,13 @@ impl Reservations {
             keys.iter().filter(|key| !table.grants.contains_key(&(Bytes::clone(key), holder))).collect();
         let bytes: usize = new_keys.iter().map(|key| key.len() + KEY_OVERHEAD_BYTES).sum();
         if bytes > lease.spare_bytes {
-            let Some(memory) = take_memory(pools, account, bytes) else {
+            let Some(permit) = take_memory(memory, account, bytes) else {
                 if lease.keys.is_empty() {
                     table.release(holder);
                 }
                 return;
             };
-            lease.memory.push(memory);
+            lease.memory.push(permit);
             lease.spare_bytes += bytes.max(REQUEST_BYTES_MIN);
         }
         lease.spare_bytes -= bytes;
@@ -438,8 +438,12 @@ impl CommandHandler {
             Box::pin(self.track_prefixes(&group, &request)).await;
             request.keys.clone_from(&request.prefixes);
         }
-        let new_keys =
-            self.context.transactions.reservations().acquire(&self.pools, holder, &request).await?;
+        let new_keys = self
+            .context
+            .transactions
+            .reservations()
+            .acquire(&self.context.env.memory, holder, &request)
+            .await?;
         let pauses_clock = scope == Scope::Keys
             && (request.pauses_clock || self.hooks.faults.fires(failpoint::NEEDLESS_HOLD));
         if pauses_clock {
@@ -528,8 +532,8 @@ impl CommandHandler {
 
     /// Returns the write's ticket in the lock queue, with which it goes before the next holder.
     async fn wait_for_reservations(&self, routed: &RoutedCommand) -> Result<Box<Ticket>, Reply> {
-        let memory = take_memory(&self.pools, routed.account, routed.op.footprint());
-        let (_charge, permit) = memory.ok_or_else(key_reserved)?;
+        let memory = take_memory(&self.context.env.memory, routed.account, routed.op.footprint());
+        let permit = memory.ok_or_else(key_reserved)?;
         let ticket =
             Box::new(self.context.transactions.locks().enter_deferred(written_keys(&routed.op), permit));
         self.context
@@ -542,9 +546,8 @@ impl CommandHandler {
 }
 
 // This is not the pool of the lock queue, because the holder needs that one to commit.
-fn take_memory(pools: &PoolShares, account: Account, bytes: usize) -> Option<(Charge, MemoryPermit)> {
-    let charge = pools.charge(Activity::ThawWait, account, bytes).ok()?;
-    Some((charge, pools.memory.pool(Share::ThawWaits).try_acquire(bytes.max(REQUEST_BYTES_MIN))?))
+fn take_memory(memory: &MemoryBudget, account: Account, bytes: usize) -> Option<Permit> {
+    memory.pool(Share::ThawWaits).try_acquire(account, bytes.max(REQUEST_BYTES_MIN)).ok()
 }
 
 pub(super) fn written_keys(op: &Op) -> impl Iterator<Item = &Bytes> {
@@ -563,9 +566,7 @@ fn key_reserved() -> Reply {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_env::memory::MemoryBudget;
     use flotilla_proto::kv_v1::{Delete, PollKeyRequest};
-    use flotilla_server::shares::Shares;
     use tokio::time::sleep;
 
     use super::*;
@@ -576,7 +577,7 @@ mod tests {
     /// Its methods return the milliseconds since the start of the test.
     struct Fixture {
         reservations: Reservations,
-        pools: PoolShares,
+        memory: MemoryBudget,
         started: Instant,
     }
 
@@ -595,8 +596,8 @@ mod tests {
 
     impl Fixture {
         fn new() -> Self {
-            let pools = PoolShares { shares: Shares::default(), memory: MemoryBudget::default() };
-            Self { reservations: Reservations::new(Spawner::default()), pools, started: Instant::now() }
+            let memory = MemoryBudget::default();
+            Self { reservations: Reservations::new(Spawner::default()), memory, started: Instant::now() }
         }
 
         async fn acquire(&self, holder: Holder, account: Account, key: &'static str, lease_ms: u32) -> u128 {
@@ -608,7 +609,7 @@ mod tests {
         }
 
         async fn send(&self, holder: Holder, request: ReserveRequest) -> u128 {
-            self.reservations.acquire(&self.pools, holder, &request).await.expect("a grant");
+            self.reservations.acquire(&self.memory, holder, &request).await.expect("a grant");
             self.started.elapsed().as_millis()
         }
 
@@ -633,7 +634,7 @@ mod tests {
         assert_eq!(times, (500, 250, Ok(250), Ok(10)));
         fixture.reservations.release(holder(3));
         assert!(fixture.reservations.table.lock().grants.is_empty());
-        assert_eq!(fixture.pools.memory.pool(Share::ThawWaits).used(), 0);
+        assert_eq!(fixture.memory.pool(Share::ThawWaits).used(), 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -654,7 +655,7 @@ mod tests {
         assert!(register(3, 2).is_shared() && poll.is_shared());
         fixture.reservations.release(holder(1));
         for (woken, written_at) in [(released, 10), (poll, 260)] {
-            woken.reserve(&fixture.pools);
+            woken.reserve(&fixture.memory);
             sleep(Duration::from_millis(10)).await;
             assert_eq!(fixture.write(contender(None, OTHER_USER), "k").await, Ok(written_at));
         }
@@ -738,7 +739,7 @@ mod tests {
             lease_ms: 1000,
             ..ReserveRequest::default()
         };
-        fixture.reservations.acquire(&fixture.pools, holder(1), &request).await.expect("a grant");
+        fixture.reservations.acquire(&fixture.memory, holder(1), &request).await.expect("a grant");
         fixture.acquire(holder(2), USER, "b:", 0).await;
         sleep(Duration::from_millis(10)).await;
         let times = tokio::join!(

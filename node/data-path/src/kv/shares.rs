@@ -1,68 +1,49 @@
-//! Gives each user a [share](flotilla_server::shares) of the memory pools of commands.
+//! The users' [shares](flotilla_env::resource) of the memory pools of commands.
 //!
-//! A request is charged before it takes its memory. The gateway names the account in each request, so a user
-//! has the same share whether it calls a leader directly or through any number of gateways.
+//! The gateway names the account in each request, so a user has the same share whether it calls a leader
+//! directly or through any number of gateways.
 
 use flotilla_env::memory::{MemoryBudget, Share};
+use flotilla_env::resource::{Exhausted, Permit};
 use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_raft_store::GroupLimits;
-use flotilla_server::shares::{Account, Charge, Resource, Shares};
-
-use super::REQUEST_BYTES_MIN;
+use flotilla_types::shares::Account;
 
 /// The retry delay suggested to a user who has reached a share.
 const RETRY_AFTER_MS: u64 = 10;
 
-/// What a request needs memory for.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Activity {
-    Write,
-    Transaction,
-    LockWait,
-    ThawWait,
-    Poll,
+/// Charges a write of `bytes` to the share of `account`. Its group acquires the memory when it is proposed.
+pub(super) fn charge_write(memory: &MemoryBudget, account: Account, bytes: usize) -> Result<Permit, Reply> {
+    let pool = memory.pool(Share::Proposals);
+    // The user must not fill the queue of one group, which has half of the pool.
+    let capacity = pool.usable() / 2;
+    let bytes_min = capacity / GroupLimits::default().queue_proposals_max;
+    pool.try_charge(account, bytes.max(bytes_min), capacity).map_err(|exhausted| share_refusal(&exhausted))
 }
 
-/// The users' shares of one node's pools.
-pub(super) struct PoolShares {
-    pub shares: Shares,
-    pub memory: MemoryBudget,
+/// Returns the refusal of a request that has found a pool `exhausted`. Its client retries.
+pub(super) fn pool_refusal(exhausted: &Exhausted, if_full: impl FnOnce() -> Reply) -> Reply {
+    if matches!(exhausted, Exhausted::Share(..)) { share_refusal(exhausted) } else { if_full() }
 }
 
-impl PoolShares {
-    /// Charges a request of `bytes` to `account`, or returns a refusal that its client retries.
-    pub fn charge(&self, activity: Activity, account: Account, bytes: usize) -> Result<Charge, Reply> {
-        let usable = |share| self.memory.pool(share).usable();
-        let (resource, capacity) = match activity {
-            // The user must not fill the queue of one group, which has half of the pool.
-            Activity::Write => (Resource::WriteBytes, usable(Share::Proposals) / 2),
-            Activity::Transaction => (Resource::TransactionBytes, usable(Share::Transactions)),
-            Activity::LockWait => (Resource::LockWaiterBytes, usable(Share::LockWaits)),
-            Activity::ThawWait => (Resource::ThawWaiterBytes, usable(Share::ThawWaits)),
-            Activity::Poll => (Resource::PollBytes, usable(Share::Polls)),
-        };
-        let bytes_min = match activity {
-            Activity::Write => capacity / GroupLimits::default().queue_proposals_max,
-            _ => REQUEST_BYTES_MIN,
-        };
-        self.shares.try_charge(resource, account, bytes.max(bytes_min), capacity).map_err(|refusal| Reply {
-            retry_after_ms: RETRY_AFTER_MS,
-            ..Reply::refused(Code::Overloaded, refusal.to_string())
-        })
-    }
+fn share_refusal(exhausted: &Exhausted) -> Reply {
+    Reply { retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(Code::Overloaded, exhausted.to_string()) }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::REQUEST_BYTES_MIN;
     use super::*;
 
     #[test]
     fn small_requests_of_one_user_take_less_than_half_of_the_places() {
-        let pools = PoolShares { shares: Shares::default(), memory: MemoryBudget::default() };
-        for (activity, places) in [(Activity::Write, 8192), (Activity::Transaction, 4096)] {
-            let held: Vec<_> = (0..places).map_while(|_| pools.charge(activity, 1, 1).ok()).collect();
-            assert_eq!(held.len(), places * 7 / 16, "{activity:?}");
-            assert!(pools.charge(activity, 2, 1).is_ok(), "{activity:?}");
-        }
+        let memory = MemoryBudget::default();
+        let check = |places: usize, acquire: &dyn Fn(Account) -> Option<Permit>| {
+            let held: Vec<_> = (0..places).map_while(|_| acquire(1)).collect();
+            assert_eq!(held.len(), places * 7 / 16);
+            assert!(acquire(2).is_some(), "{places} places");
+        };
+        check(8192, &|account| charge_write(&memory, account, 1).ok());
+        check(4096, &|account| memory.pool(Share::Transactions).try_acquire(account, REQUEST_BYTES_MIN).ok());
     }
 }

@@ -21,7 +21,7 @@ use super::command_handler::{CommandHandler, RoutedCommand, is_transient};
 use super::lock_queue::hide_key_locked;
 use super::quota::with_counted_reply;
 use super::reply::{applied_reply, propose_refusal, timed_out};
-use super::shares::Activity;
+use super::shares::charge_write;
 
 /// The most comparisons and operations of a transaction that joins a batch.
 const BATCHED_TXN_OPS_MAX: usize = 32;
@@ -92,7 +92,7 @@ impl CommandHandler {
                 .or_else(|| freeze_refusal(&machine, routed, &write))
                 .or_else(|| disk_full.as_ref().filter(|_| is_new_data(&machine, routed)).cloned());
             if routed.reply.is_none() && routed.account != UNMETERED {
-                match self.pools.charge(Activity::Write, routed.account, routed.op.footprint()) {
+                match charge_write(&self.context.env.memory, routed.account, routed.op.footprint()) {
                     Ok(charge) => charges.push(charge),
                     Err(refusal) => routed.reply = Some(Reply { gid: gid.get(), ..refusal }),
                 }
@@ -175,10 +175,9 @@ impl CommandHandler {
         let locks = self.context.transactions.locks();
         let bytes = routed.op.footprint();
         let wait_deadline = routed.wait_deadline();
-        let _charge = self.pools.charge(Activity::LockWait, routed.account, bytes)?;
         let mut ticket = match &routed.op.kind {
-            Some(OpKind::Txn(txn)) => locks.enter(txn.keys(), bytes, wait_deadline)?,
-            _ => locks.enter(routed.op.key(), bytes, wait_deadline)?,
+            Some(OpKind::Txn(txn)) => locks.enter(routed.account, txn.keys(), bytes, wait_deadline)?,
+            _ => locks.enter(routed.account, routed.op.key(), bytes, wait_deadline)?,
         };
         loop {
             let shard = routed.shard;

@@ -1,7 +1,7 @@
 //! Reports how close users are to their shares of the node's resources and of its replicas' tables.
 
 use flotilla_proto::kv_v1::ShareUsage;
-use flotilla_types::shares::{Resource, Usage};
+use flotilla_types::shares::{ResourceKind, Usage};
 
 use crate::NodeContext;
 use crate::replica::HostedReplica;
@@ -14,14 +14,14 @@ impl NodeContext {
             return Vec::new();
         }
         let now_ms = self.store.clock_ms();
-        let mut usages = self.shares.largest_usages();
+        let mut usages = self.quota.largest_usages();
         for (_, hosted, _) in self.replicas.all_with_open_seq() {
             if let HostedReplica::Shards(group) = hosted {
                 usages.extend(group.machine().largest_usages(now_ms));
             }
         }
         usages.sort_by_key(|(resource, usage)| (*resource, usage.share.saturating_sub(usage.held)));
-        let describe = |(resource, Usage { account, held, share }): (Resource, Usage)| {
+        let describe = |(resource, Usage { account, held, share }): (ResourceKind, Usage)| {
             let user = self.access.user_of(account)?;
             Some(ShareUsage { resource: resource.name().to_owned(), user, held, share })
         };

@@ -15,7 +15,7 @@ use crate::repo::{members, read, root};
 const PRODUCT: &[(&str, &str)] = &[
     ("types", ""),
     ("tls", ""),
-    ("env", "tls"),
+    ("env", "types tls"),
     ("messages", "types"),
     ("shardkv", "types messages"),
     ("cloud-migration", "types messages"),

@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_types::shares::ResourceKind;
+
 use super::*;
 use crate::quota::{ClientQuota, NodeQuota};
-use crate::shares::Resource;
 
 /// Opens 16 connections to a port for that many, and returns those on which a request of `user` is admitted.
 async fn connect(node: &Arc<NodeQuota>, access: &Access, user: &'static str) -> Vec<ClientQuota> {
     let mut admitted = Vec::new();
     for _ in 0..16 {
         let quota = node.connect();
-        quota.set_port(Resource::GrpcConnections, 16);
+        quota.set_port(ResourceKind::GrpcConnections, 16);
         let mut request = As::Token(user).request("/flotilla.v1.Kv/Get");
         request.extensions_mut().insert(quota.clone());
         match call(access, Port::Client, request).await {

@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use flotilla_env::memory::MemoryBudget;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Contender, Holder, Op, PollKeyRequest, Reply, ReserveRequest};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::{LEASE_MIN, PoolShares, Reservations};
+use super::{LEASE_MIN, Reservations};
 
 /// The number of woken polls that are remembered.
 const WOKEN_MAX: usize = 256;
@@ -135,7 +136,7 @@ impl Registration<'_> {
     }
 
     /// Reserves the key for the poll's holder, unless that has been released.
-    pub fn reserve(&self, pools: &PoolShares) {
+    pub fn reserve(&self, memory: &MemoryBudget) {
         let mut table = self.reservations.table.lock();
         let Some(holder) = self.holder_in(&table.polls) else { return };
         let request = ReserveRequest {
@@ -144,7 +145,7 @@ impl Registration<'_> {
             may_write: true,
             ..ReserveRequest::default()
         };
-        self.reservations.enqueue(&mut table, pools, holder, &request);
+        self.reservations.enqueue(&mut table, memory, holder, &request);
         table.grant(holder, &request);
         table.polls.record_woken(&self.poll.request);
     }

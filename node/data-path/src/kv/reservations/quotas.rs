@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_proto::kv_v1::Holder;
-use flotilla_server::shares::Account;
 use flotilla_types::limits::OTHER_USER_WAIT_MAX;
+use flotilla_types::shares::Account;
 use tokio::time::Instant;
 
 /// It is half of a request's default timeout, so a request can wait for the next period.

@@ -16,14 +16,14 @@ use std::time::Duration;
 
 use flotilla_env::Backoff;
 use flotilla_env::failpoints::failpoint;
-use flotilla_env::memory::{MemoryPermit, Pool};
+use flotilla_env::resource::{Permit, Resource};
 use flotilla_proto::kv_v1::command::{self, TxnResult};
 use flotilla_proto::kv_v1::txn::{AttemptId, Commit, Evaluation, IntentId, PrepareVote};
 use flotilla_proto::kv_v1::{Code, Query, QueryResult, Reply, Txn, op};
-use flotilla_server::shares::Charge;
 use flotilla_shardkv::coordinator::{Coordinator, Effect, Event};
 use flotilla_shardkv::{ShardKv, build_commit, is_expiry_conflict, validate_txn};
 use flotilla_types::limits::COMMAND_BYTES_MAX;
+use flotilla_types::shares::UNMETERED;
 use flotilla_types::{ShardId, shard_of_key};
 use futures::FutureExt;
 use prost::Message;
@@ -40,7 +40,7 @@ use crate::kv::command_handler::{CommandHandler, RoutedCommand, TIMEOUT_MAX};
 use crate::kv::lock_queue::Ticket;
 use crate::kv::quota::with_counted_reply;
 use crate::kv::reply::{invalid, read_refusal, timed_out};
-use crate::kv::shares::Activity;
+use crate::kv::shares::pool_refusal;
 
 /// The bounds on how long a parallel attempt waits for locks. Within them it outwaits a `Finish` in flight.
 const PARALLEL_LOCK_WAIT_MIN: Duration = Duration::from_millis(5);
@@ -68,8 +68,7 @@ pub(super) struct Request {
     pub limits: StepLimits,
     /// The size of `_permit`.
     bytes: usize,
-    _permit: MemoryPermit,
-    _charge: Charge,
+    _permit: Permit,
     _in_flight: TaskTrackerToken,
 }
 
@@ -92,10 +91,10 @@ struct Prepared {
 
 /// Counts the votes of one attempt or read in the memory pool of coordinators.
 pub(super) struct VoteMemory {
-    pool: Pool,
+    pool: Resource,
     request_bytes: usize,
     bytes: usize,
-    permits: Vec<MemoryPermit>,
+    permits: Vec<Permit>,
 }
 
 impl VoteMemory {
@@ -113,7 +112,7 @@ impl VoteMemory {
             return Err(overloaded("this node holds too many results of transactions"));
         }
         self.bytes = total;
-        self.permits.push(self.pool.force_acquire(added));
+        self.permits.push(self.pool.force_acquire(UNMETERED, added));
         Ok(())
     }
 }
@@ -160,9 +159,9 @@ impl CommandHandler {
         validate_txn(txn)?;
         check_leader(&routed.group)?;
         let bytes = txn.footprint().max(REQUEST_BYTES_MIN);
-        let _charge = self.pools.charge(Activity::Transaction, routed.account, bytes)?;
-        let permit = self.context.transactions.0.coordinators.try_acquire(bytes);
-        let _permit = permit.ok_or_else(|| overloaded("this node is coordinating too many transactions"))?;
+        let full = || overloaded("this node is coordinating too many transactions");
+        let permit = self.context.transactions.0.coordinators.try_acquire(routed.account, bytes);
+        let _permit = permit.map_err(|exhausted| pool_refusal(&exhausted, full))?;
         let lock_deadline = routed.time_at(8);
         let deadline = routed.wait_deadline();
         Ok(Arc::new(Request {
@@ -174,7 +173,6 @@ impl CommandHandler {
             limits: StepLimits { lock_wait: TIMEOUT_MAX, lock_deadline, deadline },
             bytes,
             _permit,
-            _charge,
             _in_flight: self.context.replicas.in_flight_calls().token(),
         }))
     }

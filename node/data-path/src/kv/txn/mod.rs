@@ -30,7 +30,8 @@ use std::time::Duration;
 use flotilla_env::Environment;
 use flotilla_env::failpoints::failpoint;
 use flotilla_env::histogram::HistogramSnapshot;
-use flotilla_env::memory::{Pool, Share};
+use flotilla_env::memory::Share;
+use flotilla_env::resource::Resource;
 use flotilla_proto::kv_v1::txn::{AttemptId, Verdict};
 use flotilla_proto::kv_v1::{Code, Reply, TxnStepResult};
 use flotilla_types::limits::TXN_BYTES_MAX;
@@ -61,7 +62,7 @@ struct Shared {
     env: Environment,
     locks: LockQueue,
     reservations: Reservations,
-    coordinators: Pool,
+    coordinators: Resource,
     /// The attempts that a coordinator on this node is driving.
     running: Arc<Mutex<BTreeSet<AttemptId>>>,
     /// The attempts that have ended most recently, with a known outcome.

@@ -11,6 +11,7 @@ use flotilla_proto::kv_v1::{
 };
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
+use flotilla_types::shares::UNMETERED;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use futures::future::join_all;
 use tokio::time::{Duration, Instant};
@@ -20,7 +21,6 @@ use crate::code_probe;
 use crate::kv::command_handler::{CommandHandler, TIMEOUT_MAX};
 use crate::kv::read::read;
 use crate::kv::reply::{applied_reply, invalid, read_refusal, wrong_leader};
-use crate::kv::shares::Activity;
 use crate::load::OpClass;
 
 /// The timeout that a `Prepare` passes to the write throttle, which delays it by at most half of that.
@@ -104,7 +104,6 @@ impl CommandHandler {
             return Err(refusal);
         }
         self.throttle_txn(group.id().gid, part, Instant::now() + THROTTLE_TIME).await;
-        let _charge = self.pools.charge(Activity::LockWait, prepare.account, part.footprint())?;
         let mut ticket = self.context.transactions.locks().enter_prepare(prepare, wait_deadline)?;
         let result = loop {
             ticket.wait(group, |machine| machine.prepare_lock_conflict(prepare)).await?;
@@ -184,6 +183,7 @@ impl CommandHandler {
             let ticket = match &mut ticket {
                 Some(ticket) => ticket,
                 empty => empty.insert(self.context.transactions.locks().enter(
+                    UNMETERED,
                     part.keys(),
                     part.footprint(),
                     wait_deadline,

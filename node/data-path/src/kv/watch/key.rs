@@ -19,7 +19,6 @@ use super::{Watches, too_many_polls};
 use crate::kv::REQUEST_BYTES_MIN;
 use crate::kv::command_handler::{CommandHandler, TIMEOUT_MAX};
 use crate::kv::reply::{read_refusal, wrong_leader};
-use crate::kv::shares::Activity;
 
 /// The pause after a read, for each poll on the node and each KiB read. With many polls, wake-ups come later,
 /// and writers keep their CPU time.
@@ -54,7 +53,7 @@ impl Watches {
         let is_newly_shared = || registration.is_shared() && !request.is_shared;
         let respond = |reply: &Reply, is_shared: bool| {
             if request.version != Some(reply.version) && reply.value_type().is_collection() {
-                registration.reserve(&handler.pools);
+                registration.reserve(&handler.context.env.memory);
             }
             PollKeyResponse { refusal: None, version: reply.version, value_type: reply.value_type, is_shared }
         };
@@ -64,9 +63,8 @@ impl Watches {
             return Ok(respond(&first, registration.is_shared() || request.is_shared));
         }
         let overloaded = || Reply { retry_after_ms: RETRY_AFTER_MS, ..too_many_polls(gid, "node") };
-        let charge = handler.pools.charge(Activity::Poll, request.account, REQUEST_BYTES_MIN);
-        let _charge = charge.map_err(|_| overloaded())?;
-        let _admitted = self.0.memory.try_acquire(REQUEST_BYTES_MIN).ok_or_else(overloaded)?;
+        let _admitted =
+            self.0.memory.try_acquire(request.account, REQUEST_BYTES_MIN).map_err(|_| overloaded())?;
         let polls = Arc::clone(&self.0.key_polls);
         let mut unpaused_reads = 0_u32;
         loop {

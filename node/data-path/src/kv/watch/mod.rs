@@ -24,7 +24,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::failpoints::Failpoints;
-use flotilla_env::memory::{MemoryBudget, Pool, Share};
+use flotilla_env::memory::{MemoryBudget, Share};
+use flotilla_env::resource::Resource;
 use flotilla_proto::kv_v1::feed::{ChangesQuery, ShardChanges};
 use flotilla_proto::kv_v1::{ChangesRequest, ChangesResponse, Code, Reply};
 use flotilla_server::auth::Permission;
@@ -42,7 +43,7 @@ use self::tail::Tail;
 use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, TIMEOUT_MAX};
 use super::reply::{complete_for_client, denied, invalid, wrong_leader};
-use super::shares::Activity;
+use super::shares::pool_refusal;
 
 /// The memory that a poll takes for each of its positions. A poll counts as at least 16 KiB in all.
 const POSITION_BYTES: usize = 64;
@@ -57,7 +58,7 @@ pub struct Watches(Arc<Shared>);
 
 struct Shared {
     groups: Mutex<BTreeMap<GroupId, Arc<WatchedGroup>>>,
-    memory: Pool,
+    memory: Resource,
     failpoints: Failpoints,
     events: AtomicU64,
     compacted: AtomicU64,
@@ -163,9 +164,10 @@ impl Watches {
             }
         };
         let bytes = (POSITION_BYTES * query.positions.len()).max(REQUEST_BYTES_MIN);
-        let charge = handler.pools.charge(Activity::Poll, account, bytes);
-        let _charge = charge.map_err(|refusal| Reply { gid: gid.get(), ..refusal })?;
-        let _admitted = self.0.memory.try_acquire(bytes).ok_or_else(|| too_many_polls(gid, "node"))?;
+        let _admitted = self.0.memory.try_acquire(account, bytes).map_err(|exhausted| Reply {
+            gid: gid.get(),
+            ..pool_refusal(&exhausted, || too_many_polls(gid, "node"))
+        })?;
         let watched = self.0.groups.lock().entry(gid).or_default().clone();
         let mut poll = Poll { handler, group, watched: &watched, failpoints: &self.0.failpoints, query };
         loop {
