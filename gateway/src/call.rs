@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_env::resource::Permit;
 use flotilla_proto::kv_v1::Holder;
 use flotilla_server::auth::Caller;
-use flotilla_server::quota::{ClientQuota, Reservation, Work};
+use flotilla_server::quota::{ClientQuota, MemoryPermit, Work};
 use futures::FutureExt;
 use tokio::time::{Instant, timeout_at};
 
@@ -52,9 +52,9 @@ impl Call {
     ///
     /// # Errors
     /// [`Reason::Overloaded`] if the connection or the node has no memory for it within a second.
-    pub async fn reserve_request(&self, bytes: usize) -> Result<Option<Reservation>, Error> {
+    pub async fn acquire_request_memory(&self, bytes: usize) -> Result<Option<MemoryPermit>, Error> {
         self.wait_for_memory(bytes, self.deadline()).await?;
-        Ok(self.quota.reserve(bytes))
+        Ok(self.quota.acquire_memory(bytes))
     }
 
     /// Returns the deadline of an operation that starts now.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use flotilla_proto::v1;
 use flotilla_proto::v1::kv_server::{Kv, KvServer, SERVICE_NAME};
 use flotilla_server::metrics::{Operation, Outcome, RequestTimer};
-use flotilla_server::quota::Reservation;
+use flotilla_server::quota::MemoryPermit;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use futures::future::{BoxFuture, ready};
 use futures::stream::{self, BoxStream, StreamExt};
@@ -68,7 +68,7 @@ impl tower::Service<http::Request<Body>> for KvService {
         Box::pin(async move {
             let operation = operation(request.uri().path());
             match admit(request).await {
-                Ok((request, _reservation)) => server.call(request).await,
+                Ok((request, _permit)) => server.call(request).await,
                 Err(error) => {
                     if let Some(operation) = operation {
                         let outcome = Outcome::of_reason(error.reason);
@@ -100,9 +100,9 @@ fn operation(path: &str) -> Option<Operation> {
     })
 }
 
-/// Reserves memory for the message whose length starts the request's body. Returns the request with its
+/// Acquires memory for the message whose length starts the request's body. Returns the request with its
 /// [`Call`], and with a body that fails if it goes on after that message.
-async fn admit(request: http::Request<Body>) -> Result<(http::Request<Body>, Option<Reservation>), Error> {
+async fn admit(request: http::Request<Body>) -> Result<(http::Request<Body>, Option<MemoryPermit>), Error> {
     let (mut parts, mut body) = request.into_parts();
     let timeout = parts.headers.get("grpc-timeout").and_then(|value| parse_timeout(value.to_str().ok()?));
     let deadline = timeout.map(|timeout| Instant::now() + without_margin(timeout));
@@ -130,11 +130,11 @@ async fn admit(request: http::Request<Body>) -> Result<(http::Request<Body>, Opt
     }
     let rest = (PREFIX_BYTES + length).checked_sub(head.len());
     let rest = rest.ok_or_else(|| Error::invalid("the request has several messages: send exactly one"))?;
-    let reservation = call.reserve_request(length).await?;
+    let permit = call.acquire_request_memory(length).await?;
     parts.extensions.insert(call);
     let head = stream::once(ready(Ok(http_body::Frame::data(head))));
     let body = StreamBody::new(head.chain(BodyStream::new(Limited::new(body, rest))));
-    Ok((http::Request::from_parts(parts, Body::new(body)), reservation))
+    Ok((http::Request::from_parts(parts, Body::new(body)), permit))
 }
 
 /// Parses the value of `grpc-timeout`: up to eight digits and a unit.

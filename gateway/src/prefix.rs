@@ -53,7 +53,7 @@ impl Gateway {
             call.caller.check_range(Permission::Write, &prefix, &prefix_end(&prefix))?;
             let Some(page) = page else { return Ok(()) };
             let keys: Vec<Bytes> = page.entries.into_iter().map(|entry| entry.key).collect();
-            let _reservation = call.quota.reserve(keys.iter().map(|key| size_of::<Op>() + key.len()).sum());
+            let _memory = call.quota.acquire_memory(keys.iter().map(|key| size_of::<Op>() + key.len()).sum());
             let shards = self.topology().registry.shards;
             let execute = |op| self.execute(call, op, String::new(), Memory::Required);
             let is_too_large = |error: &Error| error.reason == Reason::TooLarge;

@@ -12,7 +12,7 @@ use flotilla_proto::kv_v1::Get;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::v1;
 use flotilla_server::auth::Permission;
-use flotilla_server::quota::Reservation;
+use flotilla_server::quota::MemoryPermit;
 use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::split_database;
@@ -31,7 +31,7 @@ const PAGE_ROWS_MAX: usize = 1000;
 const CONCURRENT_GETS_MAX: usize = 8;
 /// The most that one scan or watch counts against its connection's memory. With thousands of shards it may
 /// hold more, and must still be able to continue.
-pub(crate) const RESERVED_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub(crate) const COUNTED_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// An entry of a page, and when it expires according to the scan.
 pub(crate) struct Row {
@@ -56,7 +56,7 @@ pub struct Scan {
     rows: Option<flotilla_client::Scan>,
     /// The rows that have been merged and not returned yet.
     pending: VecDeque<ScannedKey>,
-    reservation: Option<Reservation>,
+    memory: Option<MemoryPermit>,
     is_finished: bool,
 }
 
@@ -95,7 +95,7 @@ impl Gateway {
             remaining: usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX),
             rows: None,
             pending: VecDeque::new(),
-            reservation: None,
+            memory: None,
             is_finished: is_empty,
         })
     }
@@ -155,7 +155,7 @@ impl Scan {
         self.is_finished = !more || self.remaining == 0;
         let pending: usize = self.pending.iter().map(|row| size_of_val(row) + inline_bytes(row)).sum();
         let buffered = pending + self.rows.as_ref().map_or(0, flotilla_client::Scan::buffered_bytes);
-        self.reservation = call.quota.reserve(buffered.min(RESERVED_BYTES_MAX));
+        self.memory = call.quota.acquire_memory(buffered.min(COUNTED_BYTES_MAX));
         Ok((!entries.is_empty()).then_some((entries, more)))
     }
 

@@ -12,7 +12,7 @@ use flotilla_env::resource::{Exhausted, Permit};
 use flotilla_proto::v1;
 use flotilla_proto::v1::event::Kind;
 use flotilla_server::auth::Permission;
-use flotilla_server::quota::{CLIENT_WATCHES_MAX, NODE_WATCHES_MAX, Reservation};
+use flotilla_server::quota::{CLIENT_WATCHES_MAX, MemoryPermit, NODE_WATCHES_MAX};
 use flotilla_types::keys::{RESERVED_MESSAGE, is_reserved};
 use futures::FutureExt;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::call::{Call, TIMEOUT_DEFAULT, WaitFor};
 use crate::error::{Error, Reason};
 use crate::gateway::Gateway;
-use crate::scan::{RESERVED_BYTES_MAX, check_bounds, collection_name, intersect};
+use crate::scan::{COUNTED_BYTES_MAX, check_bounds, collection_name, intersect};
 
 /// The maximum number of events in one gRPC response.
 pub(crate) const RESPONSE_EVENTS_MAX: usize = 1000;
@@ -38,7 +38,7 @@ const PAUSE_DELAY: Duration = Duration::from_secs(1);
 pub type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Error>>;
 
 /// A response, which counts against its connection's memory until the reader takes it.
-type Queued = (v1::WatchResponse, Option<Reservation>);
+type Queued = (v1::WatchResponse, Option<MemoryPermit>);
 
 fn too_many_watches(exhausted: Exhausted) -> Error {
     let (owner, limit) = match exhausted {
@@ -66,7 +66,7 @@ struct Watcher {
     /// The client's watch, or `None` while the watch is paused.
     source: Option<flotilla_client::Watch>,
     /// The memory that `source` holds.
-    reservation: Option<Reservation>,
+    memory: Option<MemoryPermit>,
     _permit: Permit,
 }
 
@@ -98,7 +98,7 @@ impl Gateway {
             events_max,
             cursor,
             source: None,
-            reservation: None,
+            memory: None,
             _permit: call.quota.watch_permit(call.caller.account()).map_err(too_many_watches)?,
         });
         // A watch that resumes fetches its first events at once.
@@ -132,7 +132,7 @@ impl Watcher {
             self.record_source();
             if collected.is_ok() || !events.is_empty() {
                 let bytes = events.iter().map(|event| size_of_val(event) + data_bytes(event)).sum();
-                permit.send((self.response(events), self.call.quota.reserve(bytes)));
+                permit.send((self.response(events), self.call.quota.acquire_memory(bytes)));
             }
             if let Err(error) = collected {
                 return error;
@@ -160,7 +160,7 @@ impl Watcher {
             return permit;
         }
         self.source = None;
-        self.reservation = None;
+        self.memory = None;
         ready.await
     }
 
@@ -171,8 +171,7 @@ impl Watcher {
         let events_max = self.events_max;
         let _permit = match self.is_listing() {
             true => {
-                let wait_for =
-                    if self.reservation.is_none() { WaitFor::PermitAndMemory } else { WaitFor::Permit };
+                let wait_for = if self.memory.is_none() { WaitFor::PermitAndMemory } else { WaitFor::Permit };
                 Some(call.scan_permit(wait_for, Instant::now() + TIMEOUT_DEFAULT).await?)
             }
             false => None,
@@ -218,8 +217,8 @@ impl Watcher {
     fn record_source(&mut self) {
         if let Some(source) = &self.source {
             self.cursor = source.cursor();
-            self.reservation = None;
-            self.reservation = self.call.quota.reserve(source.buffered_bytes().min(RESERVED_BYTES_MAX));
+            self.memory = None;
+            self.memory = self.call.quota.acquire_memory(source.buffered_bytes().min(COUNTED_BYTES_MAX));
         }
     }
 

@@ -40,7 +40,7 @@ use bytes::Bytes;
 use flotilla_env::tls::Tls;
 use flotilla_gateway::{Call, Error, Gateway};
 use flotilla_server::auth::Access;
-use flotilla_server::quota::{ClientQuota, NodeQuota, Reservation};
+use flotilla_server::quota::{ClientQuota, MemoryPermit, NodeQuota};
 use flotilla_server::redis_listener::{self, RedisListener};
 use flotilla_types::mutants::{self, Mutant};
 use futures::future::BoxFuture;
@@ -83,7 +83,7 @@ const LARGE_BYTES: usize = 256 * 1024;
 /// little, it closes the connections that hold the most.
 const MEMORY_WAITS_MAX: usize = 10;
 /// The unit in which commands count against the connection's quota.
-const RESERVATION_BYTES: usize = 64 * 1024;
+const PERMIT_BYTES: usize = 64 * 1024;
 /// The number of passes after which a busy connection lets other tasks run.
 const PASSES_MAX: usize = 4;
 /// How long input is read and discarded before the socket is closed.
@@ -219,7 +219,7 @@ struct Connection<'a> {
     parser: Parser,
     /// Whether the incomplete request has waited for memory, and so counts with its announced size.
     has_waited_for_memory: bool,
-    reservations: Vec<Reservation>,
+    permits: Vec<MemoryPermit>,
     pipeline: Pipeline<'a>,
     /// The window in flight.
     window: Option<BoxFuture<'a, Vec<BatchOutcome>>>,
@@ -253,7 +253,7 @@ impl<'a> Connection<'a> {
             input: VecDeque::new(),
             parser: Parser::default(),
             has_waited_for_memory: false,
-            reservations: Vec::new(),
+            permits: Vec::new(),
             pipeline: Pipeline::default(),
             window: None,
             blocked: None,
@@ -292,7 +292,7 @@ impl<'a> Connection<'a> {
                     let wait = Box::pin(wait_for_memory(self.quota.clone(), self.parser.announced_bytes()));
                     let Some(()) = self.meanwhile(wait).await else { return };
                     self.has_waited_for_memory = true;
-                    self.update_reservations();
+                    self.update_permits();
                 }
                 Event::Close => return,
             }
@@ -349,7 +349,7 @@ impl<'a> Connection<'a> {
             let is_flushed = self.send(cx);
             has_progressed |= self.output.sent_bytes() != sent_bytes;
             has_progressed |= self.check_stall(cx);
-            self.update_reservations();
+            self.update_permits();
             if let Some(blocked) = &self.blocked
                 && (self.socket_state != SocketState::Open || !self.is_admitting() || self.is_input_full())
             {
@@ -562,16 +562,16 @@ impl<'a> Connection<'a> {
     }
 
     /// Counts the buffered and the unanswered commands against the quota. The output counts itself.
-    fn update_reservations(&mut self) {
+    fn update_permits(&mut self) {
         let incomplete = if self.needs_memory() { 0 } else { self.parser.announced_bytes() };
         let subscribed = self.subscriber.as_ref().map_or(0, |subscriber| subscriber.bytes());
-        let count = (self.input.len() + incomplete + subscribed + self.pipeline.bytes()) / RESERVATION_BYTES;
+        let count = (self.input.len() + incomplete + subscribed + self.pipeline.bytes()) / PERMIT_BYTES;
         if count == 0 {
-            self.reservations = Vec::new();
+            self.permits = Vec::new();
         }
-        self.reservations.truncate(count);
-        let missing = self.reservations.len()..count;
-        self.reservations.extend(missing.filter_map(|_| self.quota.reserve(RESERVATION_BYTES)));
+        self.permits.truncate(count);
+        let missing = self.permits.len()..count;
+        self.permits.extend(missing.filter_map(|_| self.quota.acquire_memory(PERMIT_BYTES)));
     }
 }
 

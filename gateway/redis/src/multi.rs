@@ -12,7 +12,7 @@ use flotilla_gateway::{Call, Error, Reason};
 use flotilla_proto::kv_v1::Compare;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_server::auth::Permission;
-use flotilla_server::quota::{ClientQuota, Reservation};
+use flotilla_server::quota::{ClientQuota, MemoryPermit};
 use flotilla_types::keys::database_key;
 use flotilla_types::limits::{TXN_KEYS_MAX, TXN_OPS_MAX};
 use futures::StreamExt;
@@ -56,8 +56,8 @@ pub(super) struct Transaction {
     /// Whether a `WATCH` could not read its keys. A client that pipelines has sent `EXEC` already, which must
     /// not run without that protection.
     has_failed_watch: bool,
-    memory: Vec<Reservation>,
-    unreserved_bytes: usize,
+    memory: Vec<MemoryPermit>,
+    uncounted_bytes: usize,
 }
 
 impl Transaction {
@@ -99,7 +99,7 @@ impl Transaction {
             }
             self.selected_database = request.selected_database().or(self.selected_database);
             self.queued_bytes += bytes;
-            self.reserve(bytes, quota);
+            self.count_memory(bytes, quota);
             self.queue.get_or_insert_default().push(request);
         }
         Ok(Value::simple("QUEUED"))
@@ -116,11 +116,11 @@ impl Transaction {
         reply
     }
 
-    fn reserve(&mut self, bytes: usize, quota: &ClientQuota) {
-        self.unreserved_bytes += bytes;
-        if let Some(reservation) = quota.reserve(self.unreserved_bytes) {
-            self.memory.push(reservation);
-            self.unreserved_bytes = 0;
+    fn count_memory(&mut self, bytes: usize, quota: &ClientQuota) {
+        self.uncounted_bytes += bytes;
+        if let Some(permit) = quota.acquire_memory(self.uncounted_bytes) {
+            self.memory.push(permit);
+            self.uncounted_bytes = 0;
         }
     }
 
@@ -139,7 +139,7 @@ impl Transaction {
                     Some(_) => Condition::unchanged(reply.version, reply.expires_at_ms),
                     None => Condition::AbsentSince(reply.version),
                 };
-                self.reserve(request_bytes(std::slice::from_ref(&key)), &call.quota);
+                self.count_memory(request_bytes(std::slice::from_ref(&key)), &call.quota);
                 self.watches.insert(key, condition);
             }
         }
@@ -187,7 +187,7 @@ pub(super) struct Exec {
     deferred: Vec<(usize, u8, Request)>,
     /// The database that is selected after the last command.
     database: u8,
-    _memory: Vec<Reservation>,
+    _memory: Vec<MemoryPermit>,
 }
 
 impl Exec {

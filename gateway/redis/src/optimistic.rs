@@ -31,7 +31,7 @@ use flotilla_client::{Code, Reply};
 use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
 use flotilla_proto::kv_v1::Holder;
 use flotilla_proto::kv_v1::op::{Get, Kind};
-use flotilla_server::quota::Reservation;
+use flotilla_server::quota::MemoryPermit;
 use futures::StreamExt;
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
@@ -84,7 +84,7 @@ pub(super) struct Execution<'a> {
     deadline: Instant,
     overlay: Overlay,
     /// Counts the overlay's loaded keys and values against the connection's memory.
-    memory: Vec<Reservation>,
+    memory: Vec<MemoryPermit>,
     /// Each run starts with a copy of it.
     meter: Meter,
     reservation: Option<KeyReservation>,
@@ -424,7 +424,7 @@ impl<'a> Execution<'a> {
             (self.overlay, outcomes) =
                 self.executor.run_batches(take(&mut self.overlay), self.batches, deadline).await?;
             self.served = take(&mut self.overlay.served);
-            self.memory.extend(self.first.call.quota.reserve(self.overlay.page_bytes() - page_bytes));
+            self.memory.extend(self.first.call.quota.acquire_memory(self.overlay.page_bytes() - page_bytes));
             let Some(bytes) = take(&mut self.overlay.meter).shortage() else { return Ok(outcomes) };
             // Executions that kept their memory while they wait for more could deadlock.
             drop(outcomes);
@@ -460,13 +460,14 @@ impl<'a> Execution<'a> {
             let before = listing.memory_bytes();
             Box::pin(self.lister.scan(self.executor.gateway(), call, prefixes, listing, self.deadline))
                 .await?;
-            self.memory.extend(call.quota.reserve(listing.memory_bytes() - before));
+            self.memory.extend(call.quota.acquire_memory(listing.memory_bytes() - before));
         }
         let missing = self.overlay.take_missing_keys();
         if missing.is_empty() {
             return Ok(0);
         }
-        self.memory.extend(self.first.call.quota.reserve(missing.iter().map(|(key, _)| key.len()).sum()));
+        self.memory
+            .extend(self.first.call.quota.acquire_memory(missing.iter().map(|(key, _)| key.len()).sum()));
         let executor = self.executor;
         let call = self.call().clone();
         // The metadata row stands for the pages of a collection, in reservations and in validations.
@@ -504,7 +505,7 @@ impl<'a> Execution<'a> {
             reply.polling_node = 0;
         }
         let bytes = self.overlay.load(gets)?;
-        self.memory.extend(self.first.call.quota.reserve(bytes));
+        self.memory.extend(self.first.call.quota.acquire_memory(bytes));
         Ok(bytes)
     }
 

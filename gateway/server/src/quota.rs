@@ -220,7 +220,7 @@ struct Client {
 }
 
 /// Counts as unsent replies of a connection until it is dropped.
-pub struct Reservation {
+pub struct MemoryPermit {
     client: Arc<Client>,
     bytes: usize,
     _memory: Permit,
@@ -537,7 +537,7 @@ impl ClientQuota {
     }
 
     /// Counts `bytes` as unsent replies, without waiting. Returns `None` if they are too few to count.
-    pub fn reserve(&self, bytes: usize) -> Option<Reservation> {
+    pub fn acquire_memory(&self, bytes: usize) -> Option<MemoryPermit> {
         if bytes < COUNTED_BYTES_MIN {
             return None;
         }
@@ -550,13 +550,13 @@ impl ClientQuota {
             client.node.evict_largest();
         }
         client.node.shed_if_critical();
-        Some(Reservation { client, bytes, _memory })
+        Some(MemoryPermit { client, bytes, _memory })
     }
 
     /// Returns `buffer`, which counts as an unsent reply until its last clone is dropped.
     pub fn track(&self, buffer: Bytes) -> Bytes {
-        match self.reserve(buffer.len()) {
-            Some(reservation) => reservation.attach(buffer),
+        match self.acquire_memory(buffer.len()) {
+            Some(permit) => permit.attach(buffer),
             None => buffer,
         }
     }
@@ -564,10 +564,10 @@ impl ClientQuota {
     /// Counts the values in a transaction's `reply` as unsent until the last of them is dropped.
     pub fn track_results(&self, reply: &mut Reply) {
         let bytes = reply.results.iter().flat_map(|result| &result.value).map(Bytes::len).sum();
-        if let Some(reservation) = self.reserve(bytes)
+        if let Some(permit) = self.acquire_memory(bytes)
             && let Some(last) = reply.results.iter_mut().rev().find_map(|result| result.value.as_mut())
         {
-            *last = reservation.attach(std::mem::take(last));
+            *last = permit.attach(std::mem::take(last));
         }
     }
 
@@ -665,23 +665,23 @@ impl ClientQuota {
     }
 }
 
-impl Reservation {
-    /// Returns `buffer`, which keeps this reservation until its last clone is dropped.
+impl MemoryPermit {
+    /// Returns `buffer`, which keeps this permit until its last clone is dropped.
     pub fn attach(self, buffer: Bytes) -> Bytes {
         struct Counted {
             buffer: Bytes,
-            _reservation: Reservation,
+            _permit: MemoryPermit,
         }
         impl AsRef<[u8]> for Counted {
             fn as_ref(&self) -> &[u8] {
                 &self.buffer
             }
         }
-        Bytes::from_owner(Counted { buffer, _reservation: self })
+        Bytes::from_owner(Counted { buffer, _permit: self })
     }
 }
 
-impl Drop for Reservation {
+impl Drop for MemoryPermit {
     fn drop(&mut self) {
         let Self { client, bytes, .. } = self;
         client.unsent.fetch_sub(*bytes, Ordering::AcqRel);
@@ -728,8 +728,9 @@ mod tests {
     const VALUE_BYTES: usize = 8 * 1024 * 1024;
 
     /// Counts large replies for as long as the quota allows.
-    fn fill(client: &ClientQuota) -> Vec<Reservation> {
-        std::iter::from_fn(|| client.has_memory(VALUE_BYTES).then(|| client.reserve(VALUE_BYTES))?).collect()
+    fn fill(client: &ClientQuota) -> Vec<MemoryPermit> {
+        std::iter::from_fn(|| client.has_memory(VALUE_BYTES).then(|| client.acquire_memory(VALUE_BYTES))?)
+            .collect()
     }
 
     #[test]
@@ -775,7 +776,7 @@ mod tests {
     async fn slow_transfer_is_not_a_stall() {
         let node = Arc::new(NodeQuota::default());
         let slow = node.connect();
-        let _request = slow.reserve(NODE_BYTES_SOFT_MAX);
+        let _request = slow.acquire_memory(NODE_BYTES_SOFT_MAX);
         for _ in 0..20 {
             slow.record_transfer(PROGRESS_BYTES / 2);
             assert!(!node.connect().wait_for_memory(VALUE_BYTES).await);
@@ -805,7 +806,7 @@ mod tests {
         let node = Arc::new(NodeQuota::default());
         let large = node.connect();
         let small = node.connect();
-        let _unread = large.reserve(2 * NODE_BYTES_SOFT_MAX);
+        let _unread = large.acquire_memory(2 * NODE_BYTES_SOFT_MAX);
         assert!(!large.is_evicted());
         let replies = [(); 3].map(|()| small.track(vec![0; COUNTED_BYTES_MIN].into()));
         assert!(large.is_evicted() && !small.is_evicted());
@@ -822,7 +823,7 @@ mod tests {
         let node = Arc::new(NodeQuota::new(&budget, Share::Connections));
         let clients = [(); 3].map(|()| node.connect_from("127.0.0.1:1".parse().ok()));
         let _idle_calls: Vec<_> = (0..1000).map(|_| clients[0].footprint()).collect();
-        let _unread = clients[1].reserve(VALUE_BYTES);
+        let _unread = clients[1].acquire_memory(VALUE_BYTES);
         for (pressure, evicted) in [
             (Pressure::High, [false, false, false]),
             (Pressure::Critical, [true, false, false]),

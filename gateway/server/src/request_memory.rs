@@ -10,7 +10,7 @@ use http_body_util::{BodyExt, StreamBody};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::quota::{ClientQuota, Footprint, Reservation};
+use crate::quota::{ClientQuota, Footprint, MemoryPermit};
 
 /// The length of the prefix of a gRPC message: a compression flag and a big-endian length.
 const PREFIX_BYTES: usize = 5;
@@ -20,21 +20,20 @@ const LARGE_BYTES: usize = 256 * 1024;
 /// stream, so it waits until the node has closed the connections that have stalled.
 const STREAM_WAITS_MAX: usize = 10;
 
-/// Returns `request` with a body that reserves memory for each large message.
+/// Returns `request` with a body that acquires memory for each large message.
 pub(crate) fn meter(
     request: http::Request<Body>,
     quota: ClientQuota,
     footprint: Arc<Footprint>,
 ) -> http::Request<Body> {
     let waits_max = match request.uri().path() {
-        // The gateway makes its own reservations, which last until it has replied.
+        // The gateway acquires its own permits, which last until it has replied.
         path if path.starts_with("/flotilla.v1.Kv/") => None,
         path if path.ends_with("/CommandStream") => Some(STREAM_WAITS_MAX),
         _ => Some(1),
     };
     request.map(|body| {
-        let reader =
-            Reader { body, quota, footprint, waits_max, framing: Framing::default(), reservation: None };
+        let reader = Reader { body, quota, footprint, waits_max, framing: Framing::default(), permit: None };
         Body::new(StreamBody::new(stream::try_unfold(reader, Reader::next_frame)))
     })
 }
@@ -43,27 +42,27 @@ struct Reader {
     body: Body,
     quota: ClientQuota,
     footprint: Arc<Footprint>,
-    /// `None` if the handler reserves the memory.
+    /// `None` if the handler acquires the memory.
     waits_max: Option<usize>,
     framing: Framing,
     /// That of the latest message, until the handler asks for the next one.
-    reservation: Option<Reservation>,
+    permit: Option<MemoryPermit>,
 }
 
 impl Reader {
     async fn next_frame(mut self) -> Result<Option<(Frame<Bytes>, Self)>, Status> {
         if self.framing.remaining == 0 {
-            self.reservation = None;
+            self.permit = None;
         }
         let Some(frame) = self.body.frame().await.transpose()? else { return Ok(None) };
         let announced = frame.data_ref().and_then(|data| self.framing.advance(data));
         // tonic refuses a longer message without buffering it.
         if let Some(bytes) = announced.filter(|bytes| *bytes <= MESSAGE_BYTES_MAX) {
-            self.reservation = None;
+            self.permit = None;
             if let Some(waits_max) = self.waits_max.filter(|_| bytes >= LARGE_BYTES) {
                 // Only the start of a message is buffered while it waits.
                 self.footprint.record_message(LARGE_BYTES);
-                self.reservation = Box::pin(reserve(&self.quota, bytes, waits_max)).await?;
+                self.permit = Box::pin(acquire(&self.quota, bytes, waits_max)).await?;
             }
             self.footprint.record_message(bytes);
         }
@@ -71,10 +70,14 @@ impl Reader {
     }
 }
 
-async fn reserve(quota: &ClientQuota, bytes: usize, waits_max: usize) -> Result<Option<Reservation>, Status> {
+async fn acquire(
+    quota: &ClientQuota,
+    bytes: usize,
+    waits_max: usize,
+) -> Result<Option<MemoryPermit>, Status> {
     for _ in 0..waits_max {
         if !quota.is_evicted() && quota.wait_for_memory(bytes).await {
-            return Ok(quota.reserve(bytes));
+            return Ok(quota.acquire_memory(bytes));
         }
     }
     Err(Status::resource_exhausted(format!(

@@ -52,7 +52,7 @@ pub(super) async fn put(gateway: &Gateway, request: ApiRequest, body: Body) -> A
     let ttl_ms = ttl.ttl_ms()?.unwrap_or(0);
     let idempotency_key = request.idempotency_key()?;
     let preconditions = Preconditions::parse(request.headers())?;
-    let (value, _reservation) = request.read_value(body).await?;
+    let (value, _memory) = request.read_value(body).await?;
     let key = request.key.clone();
     let written = if preconditions.plan() == Plan::Unconditional {
         let put = gateway.put(&request.call, v1::PutRequest { key, value, ttl_ms, idempotency_key }).await?;
@@ -148,7 +148,7 @@ pub(super) async fn append(gateway: &Gateway, request: ApiRequest, body: Body) -
     request.query([])?;
     request.refuse_preconditions()?;
     let idempotency_key = request.idempotency_key()?;
-    let (value, _reservation) = request.read_value(body).await?;
+    let (value, _memory) = request.read_value(body).await?;
     let append = v1::AppendRequest { key: request.key, value, idempotency_key };
     Ok(Json(json!({ "version": gateway.append(&request.call, append).await?.version })).into_response())
 }

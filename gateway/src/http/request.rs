@@ -10,7 +10,7 @@ use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use flotilla_env::duration::{TTL_MS_MAX, parse_with_unit};
 use flotilla_server::auth::Permission;
-use flotilla_server::quota::Reservation;
+use flotilla_server::quota::MemoryPermit;
 use flotilla_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use futures::StreamExt;
 use http::header::{CONTENT_ENCODING, CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH};
@@ -23,7 +23,7 @@ use super::error::ApiError;
 use crate::call::Call;
 use crate::error::{Error, Reason};
 
-/// The memory that is reserved at first for a body of unknown length.
+/// The memory that is acquired at first for a body of unknown length.
 const UNKNOWN_BODY_BYTES: usize = 64 * 1024;
 
 /// The limit on the size of a body, and what to do about it.
@@ -119,16 +119,16 @@ impl ApiRequest {
         Ok(())
     }
 
-    /// Reads `body` as the value for the key. It counts against the connection's memory until the reservation
+    /// Reads `body` as the value for the key. It counts against the connection's memory until the permit
     /// is dropped.
-    pub(super) async fn read_value(&self, body: Body) -> Result<(Bytes, Option<Reservation>), ApiError> {
+    pub(super) async fn read_value(&self, body: Body) -> Result<(Bytes, Option<MemoryPermit>), ApiError> {
         // A caller who may not write must not make the node buffer anything.
         self.read_body(body, &VALUE_LIMIT, || Ok(self.call.caller.check_key(Permission::Write, &self.key)?))
             .await
     }
 
     /// Like [`Self::read_value`], for a JSON document that names its keys itself.
-    pub(super) async fn read_json(&self, body: Body) -> Result<(Bytes, Option<Reservation>), ApiError> {
+    pub(super) async fn read_json(&self, body: Body) -> Result<(Bytes, Option<MemoryPermit>), ApiError> {
         self.read_body(body, &JSON_LIMIT, || Ok(())).await
     }
 
@@ -137,12 +137,12 @@ impl ApiRequest {
         body: Body,
         limit: &BodyLimit,
         check_permission: impl Fn() -> Result<(), Error>,
-    ) -> Result<(Bytes, Option<Reservation>), ApiError> {
+    ) -> Result<(Bytes, Option<MemoryPermit>), ApiError> {
         check_permission()?;
         self.check_content_headers()?;
         let declared = body.size_hint().exact().map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         let mut capacity = limit.check(declared.unwrap_or(UNKNOWN_BODY_BYTES))?;
-        let mut reservation = self.call.reserve_request(capacity).await?;
+        let mut permit = self.call.acquire_request_memory(capacity).await?;
         let mut value = Vec::with_capacity(capacity);
         let mut chunks = body.into_data_stream();
         while let Some(chunk) = chunks.next().await {
@@ -153,12 +153,12 @@ impl ApiRequest {
             })?;
             if limit.check(value.len() + chunk.len())? > capacity {
                 capacity = limit.bytes;
-                reservation = self.call.reserve_request(capacity).await?;
+                permit = self.call.acquire_request_memory(capacity).await?;
             }
             value.extend_from_slice(&chunk);
         }
         value.shrink_to_fit();
-        Ok((value.into(), reservation))
+        Ok((value.into(), permit))
     }
 
     /// Refuses a body that is not the value itself (RFC 9110, sections 8.4 and 14.5).

@@ -79,7 +79,7 @@ pub(super) async fn txn(gateway: &Gateway, request: ApiRequest, body: Body) -> R
     request.query([])?;
     request.refuse_preconditions()?;
     let idempotency_key = request.idempotency_key()?;
-    let (body, _reservation) = request.read_json(body).await?;
+    let (body, _memory) = request.read_json(body).await?;
     let txn = v1::TxnRequest { idempotency_key, ..parse_txn(&body)? };
     drop(body);
     let v1::TxnResponse { succeeded, results } = gateway.txn(&request.call, txn).await?;

@@ -135,7 +135,7 @@ pub(super) async fn run(
         let action = Request { command, args }.into();
         batch = Arc::new(AtomicBatch::new(state.call(), state.database(), vec![action]));
     }
-    let _memory = batch.call.quota.reserve(block.keys.len() * KEY_TASK_BYTES);
+    let _memory = batch.call.quota.acquire_memory(block.keys.len() * KEY_TASK_BYTES);
     let deadline = started + block.timeout.unwrap_or(TIMEOUT_MAX).min(TIMEOUT_MAX);
     let mut waiting = executor.blocking().enter(&executor, state.record().id, batch.clone(), block);
     let tasks = executor.gateway().env().spawner.token().clone();

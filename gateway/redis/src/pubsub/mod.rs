@@ -327,12 +327,12 @@ pub(crate) async fn send_published(
         }
     }
     let Some(batch) = batches.first().filter(|_| !messages.is_empty()) else { return };
-    let _memory = batch.call.quota.reserve(messages.iter().map(message_bytes).sum());
+    let _memory = batch.call.quota.acquire_memory(messages.iter().map(message_bytes).sum());
     let waiting = outcomes.iter().map(|outcome| match outcome {
         BatchOutcome::Done(replies) => replies.iter().map(reply_bytes).sum::<usize>(),
         _ => 0,
     });
-    let _replies_memory = batch.call.quota.reserve(waiting.sum());
+    let _replies_memory = batch.call.quota.acquire_memory(waiting.sum());
     for ((index, action), receivers) in origins.into_iter().zip(outbox.send(messages).await) {
         if let BatchOutcome::Done(replies) = &mut outcomes[index]
             && batches[index].actions[action].script.is_none()

@@ -278,7 +278,7 @@ async fn find(state: &mut ConnectionState, filter: &ClientsRequest) -> Result<Fo
                 "ERR the list of clients exceeds {REPLY_BYTES_MAX} bytes: select fewer, by TYPE or ID"
             )));
         }
-        memory.extend(quota.reserve(response.lines.len()));
+        memory.extend(quota.acquire_memory(response.lines.len()));
         let is_complete = !filter.ids.is_empty() && response.ids == filter.ids;
         found.insert(node, response);
         Ok(if is_complete { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })

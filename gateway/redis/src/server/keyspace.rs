@@ -15,7 +15,7 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Delete, KeyCount, Txn};
 use flotilla_proto::v1;
 use flotilla_server::auth::{Caller, Permission, audit};
-use flotilla_server::quota::Reservation;
+use flotilla_server::quota::MemoryPermit;
 use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::{DATABASES, database_prefix, is_reserved, split_database};
@@ -169,7 +169,7 @@ struct FoundKeys {
     /// Each key, with its expiry time.
     keys: Vec<(Bytes, Option<u64>)>,
     bytes: usize,
-    memory: Vec<Reservation>,
+    memory: Vec<MemoryPermit>,
     counted_bytes: usize,
 }
 
@@ -179,8 +179,8 @@ impl FoundKeys {
         self.bytes += entry.key.len();
         let bytes = self.bytes + size_of_val(&self.keys[..]);
         // The quota does not count a small amount, which is therefore offered again with the next key.
-        if let Some(reservation) = call.quota.reserve(bytes - self.counted_bytes) {
-            self.memory.push(reservation);
+        if let Some(permit) = call.quota.acquire_memory(bytes - self.counted_bytes) {
+            self.memory.push(permit);
             self.counted_bytes = bytes;
         }
     }

@@ -270,7 +270,7 @@ async fn read_by_hash(
         let scan = server.gateway().scan_database(call, arguments.database, keys_request(prefix, 0))?;
         let mut scan = scan.in_shard(ShardId(shard));
         loop {
-            let _memory = call.quota.reserve(lowest.bytes + size_of_val(lowest.keys.as_slice()));
+            let _memory = call.quota.acquire_memory(lowest.bytes + size_of_val(lowest.keys.as_slice()));
             let Some(page) = Box::pin(scan.next_page()).await? else { break };
             for name in page.entries.iter().filter_map(|entry| arguments.matching_name(entry)) {
                 lowest.offer(&name);

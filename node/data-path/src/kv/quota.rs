@@ -9,7 +9,7 @@ use flotilla_proto::kv_v1::feed::Event;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Op, Reply, ScanPage};
 use flotilla_raft_store::{Group, blocking};
-use flotilla_server::quota::{ClientQuota, ReadPath, Reservation};
+use flotilla_server::quota::{ClientQuota, MemoryPermit, ReadPath};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{GroupId, PerformanceHints};
@@ -50,7 +50,7 @@ pub(super) async fn read_local(
     let task =
         spawner.run(async move { read_with_permit(&quota, &task_spawner, &group, query, reply_bytes).await });
     let result = task.await.unwrap_or_else(|| Err(wrong_leader(gid, None)));
-    result.map(|(result, _reservation)| result)
+    result.map(|(result, _memory_permit)| result)
 }
 
 fn reads_by_key(query: &Query) -> bool {
@@ -63,7 +63,7 @@ async fn read_with_permit(
     group: &Group<ShardKv>,
     query: Query,
     mut reply_bytes: usize,
-) -> Result<(QueryResult, Option<Reservation>), Reply> {
+) -> Result<(QueryResult, Option<MemoryPermit>), Reply> {
     let gid = group.id().gid;
     loop {
         if !quota.wait_for_memory(reply_bytes).await {
@@ -76,7 +76,7 @@ async fn read_with_permit(
             // The group moves a short scan off this thread if it turns out to be slow.
             let attempted = if ShardKv::is_short_scan(&query) { read() } else { blocking(read) };
             match attempted? {
-                Attempt::Done(result, reservation) => return Ok((result, reservation)),
+                Attempt::Done(result, memory_permit) => return Ok((result, memory_permit)),
                 Attempt::NeedsMemory(bytes) => reply_bytes = bytes,
             }
         }
@@ -85,8 +85,8 @@ async fn read_with_permit(
 
 #[allow(clippy::large_enum_variant, reason = "it is returned and matched at once")]
 enum Attempt {
-    /// The result, and the reservation for a page. A get's value carries its own.
-    Done(QueryResult, Option<Reservation>),
+    /// The result, and the memory for a page. A get's value carries its own.
+    Done(QueryResult, Option<MemoryPermit>),
     /// The result was dropped, because a reply of this size cannot be held now.
     NeedsMemory(usize),
 }
@@ -119,7 +119,7 @@ fn attempt(
         reply.value = reply.value.take().map(|value| quota.track(value));
         return Ok(Attempt::Done(result, None));
     }
-    Ok(Attempt::Done(result, quota.reserve(reply_bytes)))
+    Ok(Attempt::Done(result, quota.acquire_memory(reply_bytes)))
 }
 
 /// Returns the memory that `page` takes. For small rows, that is many times their keys and values.
@@ -147,7 +147,7 @@ pub(super) async fn with_counted_reply(
     if expected_bytes > 0 && !quota.wait_for_memory(expected_bytes).await {
         return out_of_memory(gid);
     }
-    let _reservation = quota.reserve(expected_bytes);
+    let _memory_permit = quota.acquire_memory(expected_bytes);
     let mut reply = work.await;
     quota.track_results(&mut reply);
     reply

@@ -50,7 +50,7 @@ async fn unread_replies_on_many_connections_leave_memory_for_another_user() {
     let mut unread = Vec::new();
     for quota in connect(&node, &access, "both").await {
         while quota.has_memory(VALUE_BYTES) {
-            unread.push(quota.reserve(VALUE_BYTES));
+            unread.push(quota.acquire_memory(VALUE_BYTES));
         }
     }
     assert!(

@@ -5,7 +5,7 @@ use std::pin::pin;
 
 use flotilla_proto::kv_v1::txn_service_server::TxnService;
 use flotilla_proto::kv_v1::{TxnStep, TxnStepResult, TxnStepsRequest, TxnStepsResponse};
-use flotilla_server::quota::Reservation;
+use flotilla_server::quota::MemoryPermit;
 use flotilla_types::limits::{COMMAND_BYTES_MAX, MESSAGE_COMMANDS_MAX};
 use futures::stream::{FuturesUnordered, StreamExt};
 use prost::Message;
@@ -32,7 +32,7 @@ pub struct TxnHandler(pub CommandHandler);
 struct Unsent {
     result: TxnStepResult,
     bytes: usize,
-    _memory: Option<Reservation>,
+    _memory: Option<MemoryPermit>,
 }
 
 #[tonic::async_trait]
@@ -107,7 +107,7 @@ async fn execute(handler: &CommandHandler, step: TxnStep) -> Unsent {
         result = refused_step(results_too_large());
     }
     result.tag = step.tag;
-    Unsent { result, bytes, _memory: handler.quota.reserve(bytes) }
+    Unsent { result, bytes, _memory: handler.quota.acquire_memory(bytes) }
 }
 
 fn take_message(unsent: &mut VecDeque<Unsent>) -> TxnStepsResponse {

@@ -5,7 +5,7 @@
 
 use flotilla_proto::kv_v1::ChangesResponse;
 use flotilla_proto::kv_v1::feed::ShardChanges;
-use flotilla_server::quota::{ClientQuota, Reservation};
+use flotilla_server::quota::{ClientQuota, MemoryPermit};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
@@ -22,7 +22,7 @@ const QUEUED_MAX: usize = 4;
 /// The sending side of a poll's stream.
 pub(super) struct Responses {
     /// The items are boxed, because a channel allocates space for 32 of them.
-    sender: mpsc::Sender<Box<(ChangesResponse, Option<Reservation>)>>,
+    sender: mpsc::Sender<Box<(ChangesResponse, Option<MemoryPermit>)>>,
     quota: ClientQuota,
     bytes_left: usize,
 }
@@ -62,9 +62,9 @@ impl Responses {
     }
 
     fn enqueue(&self, response: ChangesResponse) {
-        let reservation = self.quota.reserve(response.encoded_len());
+        let memory_permit = self.quota.acquire_memory(response.encoded_len());
         // There is space, so this fails only if the poll was cancelled.
-        let _ = self.sender.try_send(Box::new((response, reservation)));
+        let _ = self.sender.try_send(Box::new((response, memory_permit)));
     }
 }
 
