@@ -50,6 +50,7 @@ mod pipeline;
 mod preview;
 mod pubsub;
 mod readahead;
+mod retry;
 mod script;
 mod server;
 mod sets;

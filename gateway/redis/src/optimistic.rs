@@ -9,11 +9,10 @@
 //! 3. Only then release the outcomes. That includes errors and exceeded limits, because keys that were loaded
 //!    at different times can show a script a state that never existed.
 //!
-//! After a failed comparison, further attempts reserve their keys before they load them, so that other
-//! writers wait. If conflicts go on, the batches are halved. A single batch whose keys keep expiring pauses
-//! their clocks. A reservation may be lost at any time, and only the comparisons decide correctness. Other
-//! users wait only briefly for a key that the caller may not write, so slow work can lose to them until its
-//! deadline. A script that needs other keys as time passes runs on a [`Forecast`].
+//! After a failed comparison, the [retry policy](super::retry) chooses how the next attempt is made. Most
+//! reserve their keys. A reservation may be lost at any time, and only the comparisons decide correctness.
+//! Other users wait only briefly for a key that the caller may not write, so slow work can lose to them until
+//! its deadline.
 //!
 //! Work that writes nothing only needs its keys to be as loaded at one instant, which may precede its last
 //! run. Its retries therefore load atomically, and validate further keys as soon as they are loaded.
@@ -43,6 +42,7 @@ use super::forecast::Forecast;
 use super::lister::Lister;
 use super::overlay::{Need, Overlay};
 use super::pubsub;
+use super::retry::{Conflict, LEAD_MAX, Losses, Retry, Step, next_step};
 use super::working_memory::Meter;
 
 /// The runs after which an attempt halves its batches with each further run. A script that finds its keys one
@@ -50,23 +50,8 @@ use super::working_memory::Meter;
 const SHARED_RUNS_MAX: usize = 8;
 /// The runs of an attempt that may be followed by a validation. A long chain of keys would need too many.
 const VALIDATED_RUNS_MAX: usize = 4;
-/// The conflicts after which each further one halves the batches, which may succeed apart.
-const SHARED_CONFLICTS_MAX: usize = 2;
-/// The conflicts after which a batch no longer serves blocked clients, whose other keys may be the cause.
-const SERVING_CONFLICTS_MAX: usize = 8;
-/// The attempts that a reader may lose to changed pages before it reserves its keys: one for each level.
-const STALE_READS_MAX: usize = 3;
-/// The attempts that a batch loses to expiry before it pauses clocks, which delays the readers of its keys.
-const EXPIRIES_BEFORE_PAUSE: usize = 2;
-/// The attempts that a script loses to expiry before it runs on a forecast, if it keeps finding new keys.
-const EXPIRIES_BEFORE_FORECAST: usize = 4;
-/// The runs of an attempt after which a script that reads the time and still finds new keys does so too.
+/// The runs of an attempt after which a script that reads the time and still finds new keys needs a forecast.
 const RUNS_BEFORE_FORECAST: usize = 8;
-/// The loads and runs for which a forecast leaves time at least.
-const LEAD_ROUNDS: u32 = 4;
-/// The bounds of how far a forecast looks ahead. The writers of its keys wait that long.
-const LEAD_MIN: Duration = Duration::from_millis(10);
-const LEAD_MAX: Duration = Duration::from_secs(2);
 /// The shortest wait for keys to expire in a shard with a slower clock.
 const LAG_PAUSE_MIN: Duration = Duration::from_millis(5);
 
@@ -91,9 +76,7 @@ pub(super) struct Execution<'a> {
     /// Whether the reservation had the contended keys from the start. The first attempt reserves no others.
     has_turn: bool,
     lister: Lister,
-    conflicts: usize,
-    /// The failed attempts of a single batch during which one of its keys expired.
-    expiries: usize,
+    losses: Losses,
     /// Whether the previous attempt wrote nothing, although its commands may write.
     was_read_only: bool,
     /// The runs of the current attempt.
@@ -120,8 +103,7 @@ impl<'a> Execution<'a> {
             reservation: None,
             has_turn: false,
             lister: Lister::default(),
-            conflicts: 0,
-            expiries: 0,
+            losses: Losses::default(),
             was_read_only: false,
             runs: 0,
             has_changed_keys: false,
@@ -150,7 +132,7 @@ impl<'a> Execution<'a> {
 
     /// Returns whether another writer has made an attempt fail, and keys had to be reserved.
     pub fn has_conflicted(&self) -> bool {
-        self.conflicts > 0 && self.reservation.is_some()
+        self.losses.conflicts > 0 && self.reservation.is_some()
     }
 
     /// Returns the outcomes of the first batches, of which there is at least one. The others had no effect.
@@ -166,32 +148,14 @@ impl<'a> Execution<'a> {
             let started = Instant::now();
             match Box::pin(self.attempt()).await {
                 Ok(Some(outcomes)) => return outcomes,
-                Ok(None) if Instant::now() >= self.deadline => break self.timeout_error(),
-                Ok(None) if self.conflicts >= SHARED_CONFLICTS_MAX && self.batches.len() > 1 => {
-                    self.halve();
-                    self.replace_overlay(self.overlay.cleared());
-                }
-                Ok(None) => {
-                    self.conflicts += 1;
-                    if self.conflicts >= SERVING_CONFLICTS_MAX {
-                        self.served = Served::default();
+                Ok(None) => match next_step(self.losses, &self.conflict(started)) {
+                    Step::TimeOut => break self.timeout_error(),
+                    Step::Halve => {
+                        self.halve();
+                        self.replace_overlay(self.overlay.cleared());
                     }
-                    self.lister.add_databases_of(self.overlay.loaded_keys());
-                    self.was_read_only = !self.overlay.has_writes();
-                    if self.needs_reservation() {
-                        self.reserve_keys();
-                    }
-                    self.pause_clocks_if_keys_keep_expiring(started);
-                    let mut overlay = self.overlay.for_retry(self.next_forecast());
-                    if self.expiries >= EXPIRIES_BEFORE_PAUSE {
-                        // The commit needs these at the same time as the others, so they must be held too.
-                        overlay.prefetch_stored(self.overlay.written_keys().cloned(), Need::Metadata);
-                    }
-                    self.replace_overlay(overlay);
-                    if let Some(reservation) = &mut self.reservation {
-                        reservation.back_off(self.deadline).await;
-                    }
-                }
+                    Step::Retry(retry) => self.prepare_retry(retry).await,
+                },
                 Err(error) if self.batches.len() > 1 && is_worth_splitting(&error, started) => {
                     self.halve();
                     self.replace_overlay(self.overlay.cleared());
@@ -212,13 +176,49 @@ impl<'a> Execution<'a> {
             && (self.served.needs_other_keys() || is_worth_splitting(error, attempt_started))
     }
 
-    /// Returns whether the attempt after a conflict should make other writers wait. One atomic load is enough
-    /// for work that only reads the same keys and pages again.
-    fn needs_reservation(&self) -> bool {
-        if self.overlay.has_stale_pages() {
-            return self.conflicts > STALE_READS_MAX || batch::may_write(self.batches);
+    /// Describes the attempt that has just conflicted.
+    fn conflict(&self, attempt_started: Instant) -> Conflict {
+        let overlay = &self.overlay;
+        Conflict {
+            has_several_batches: self.batches.len() > 1,
+            may_write: batch::may_write(self.batches),
+            is_script_that_only_read: batch::has_script(self.batches) && self.has_no_writes_or_watches(),
+            has_stale_pages: overlay.has_stale_pages(),
+            // A forecast may count a key as absent that is alive by a slower clock. Only holds wait for it.
+            has_lost_to_expiry: overlay.has_seen_overdue_key()
+                || overlay.forecast().is_some_and(Forecast::expects_expiry)
+                || overlay.has_key_expiring_within(attempt_started.elapsed()),
+            has_read_time: overlay.has_observed_time(),
+            is_behind_time: self.is_behind_time(),
+            round_time: self.round_time,
+            suggested_lead: overlay.forecast().map(Forecast::next_lead),
+            elapsed: self.started.elapsed(),
+            time_left: self.deadline.saturating_duration_since(Instant::now()),
         }
-        self.conflicts > 1 || !self.only_reads() || !batch::has_script(self.batches)
+    }
+
+    async fn prepare_retry(&mut self, retry: Retry) {
+        self.losses = retry.losses;
+        if !retry.serves_blocked_clients {
+            self.served = Served::default();
+        }
+        self.lister.add_databases_of(self.overlay.loaded_keys());
+        self.was_read_only = !self.overlay.has_writes();
+        if retry.reserves_keys {
+            self.reserve_keys();
+        }
+        let mut overlay = self.overlay.for_retry(retry.lead.map(Forecast::new));
+        if self.losses.keys_keep_expiring() {
+            if let Some(reservation) = &mut self.reservation {
+                reservation.pause_clocks();
+            }
+            // The commit needs these at the same time as the others, so they must be held too.
+            overlay.prefetch_stored(self.overlay.written_keys().cloned(), Need::Metadata);
+        }
+        self.replace_overlay(overlay);
+        if let Some(reservation) = &mut self.reservation {
+            reservation.back_off(self.deadline).await;
+        }
     }
 
     /// Returns the error for work whose last attempt has failed.
@@ -229,7 +229,7 @@ impl<'a> Execution<'a> {
                  effect: retry, or pass the keys in KEYS",
                 LEAD_MAX.as_secs()
             )
-        } else if self.reads_time_of_held_keys() {
+        } else if self.losses.keys_keep_expiring() && self.overlay.has_observed_time() {
             "the request reads TIME, its keys were busy or did not expire on time for 10 seconds, and it had \
              no effect: retry, and look for clock skew or a frozen group"
                 .to_owned()
@@ -237,38 +237,6 @@ impl<'a> Execution<'a> {
             return contended();
         };
         Error::new(Reason::Overloaded, message)
-    }
-
-    fn reads_time_of_held_keys(&self) -> bool {
-        self.expiries >= EXPIRIES_BEFORE_PAUSE && self.overlay.has_observed_time()
-    }
-
-    fn pause_clocks_if_keys_keep_expiring(&mut self, attempt_started: Instant) {
-        // A forecast may count a key as absent that is still alive by a slower clock. Only holds wait for it.
-        let has_lost_to_expiry = self.overlay.has_seen_overdue_key()
-            || self.overlay.forecast().is_some_and(Forecast::expects_expiry)
-            || self.overlay.has_key_expiring_within(attempt_started.elapsed());
-        if self.batches.len() == 1 && has_lost_to_expiry {
-            self.expiries += 1;
-        }
-        if self.expiries >= EXPIRIES_BEFORE_PAUSE
-            && let Some(reservation) = &mut self.reservation
-        {
-            reservation.pause_clocks();
-        }
-    }
-
-    /// Returns the forecast for the attempt after a failed one, if it needs one.
-    fn next_forecast(&self) -> Option<Forecast> {
-        let previous = self.overlay.forecast().map(Forecast::next_lead);
-        let lead = (self.round_time.unwrap_or_default() * LEAD_ROUNDS).max(previous.unwrap_or_default());
-        // The leases last for twice the time that the work has taken.
-        let time_left = self.deadline.saturating_duration_since(Instant::now());
-        let lead = lead.min(self.started.elapsed()).min(time_left).clamp(LEAD_MIN, LEAD_MAX);
-        let may_change_keys =
-            previous.is_some() || self.expiries >= EXPIRIES_BEFORE_FORECAST || self.is_behind_time();
-        let is_needed = (may_change_keys && self.round_time.is_some()) || self.reads_time_of_held_keys();
-        is_needed.then(|| Forecast::new(lead))
     }
 
     /// Returns whether the only batch reads the time, and has not found the keys for that time soon enough.
@@ -289,7 +257,7 @@ impl<'a> Execution<'a> {
             self.reservation = None;
         }
         self.lister.begin_attempt().await?;
-        if self.expiries >= EXPIRIES_BEFORE_PAUSE && self.reservation.is_none() {
+        if self.losses.keys_keep_expiring() && self.reservation.is_none() {
             self.reservation = self.lister.holding_reservation(self.executor.gateway(), self.started);
         }
         match self.run_and_commit().await {
@@ -333,7 +301,7 @@ impl<'a> Execution<'a> {
     /// Asks for the keys and pages that the first run is likely to need, and chooses how it guesses others.
     fn prepare_overlay(&mut self) {
         // A single batch would fail if the pages have grown beyond the limit of a load.
-        let prefetches_pages = self.conflicts == 0 && self.has_turn && self.batches.len() > 1;
+        let prefetches_pages = self.losses.conflicts == 0 && self.has_turn && self.batches.len() > 1;
         let needs_key = |action: &Action| action.request.command.is_read_modify_write();
         let keys = if prefetches_pages && batch::actions(self.batches).all(needs_key) {
             batch::stored_keys(self.batches, |_| true)
@@ -341,7 +309,7 @@ impl<'a> Execution<'a> {
             batch::stored_keys(self.batches, |action| action.script.is_some())
         };
         self.overlay.prefetch_stored(keys, Need::Value);
-        if self.conflicts == 0 && self.has_undeclared_writer() {
+        if self.losses.conflicts == 0 && self.has_undeclared_writer() {
             self.overlay.use_hints(self.first.call.caller.account());
         }
         if prefetches_pages {
@@ -437,9 +405,11 @@ impl<'a> Execution<'a> {
 
     /// Returns whether neither the previous attempt nor the latest run had writes or watches.
     fn only_reads(&self) -> bool {
-        self.was_read_only
-            && !self.overlay.has_writes()
-            && self.batches.iter().all(|batch| batch.watches.is_empty())
+        self.was_read_only && self.has_no_writes_or_watches()
+    }
+
+    fn has_no_writes_or_watches(&self) -> bool {
+        !self.overlay.has_writes() && self.batches.iter().all(|batch| batch.watches.is_empty())
     }
 
     /// Returns whether the only batch may not need all that it has asked for: a script may read other keys,
@@ -474,7 +444,7 @@ impl<'a> Execution<'a> {
         let keys = missing.iter().filter(|(_, need)| !matches!(need, Need::Page(_)));
         let keys: Vec<Bytes> = keys.map(|(key, _)| key.clone()).collect();
         let key_count = keys.len();
-        let is_reserved = key_count == 0 || (self.has_turn && self.conflicts == 0);
+        let is_reserved = key_count == 0 || (self.has_turn && self.losses.conflicts == 0);
         if let Some(reservation) = self.reservation.as_mut().filter(|_| !is_reserved) {
             reservation.acquire(keys, self.deadline).await;
         }
