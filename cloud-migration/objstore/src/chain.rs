@@ -399,10 +399,12 @@ impl Target {
 
     /// Deletes what crashed writers have left under `prefix` of a directory, up to number `through`.
     async fn delete_partial_files(&self, prefix: &str, through: u64) -> Result<(), ObjstoreError> {
-        let Some(directory) = self.directory() else { return Ok(()) };
-        for file in directory.list_uploads(prefix).await? {
+        if self.bucket().is_some() {
+            return Ok(());
+        }
+        for file in self.list_uploads(prefix).await? {
             if parse_key(&file.key).is_some_and(|(number, _)| number <= through) {
-                directory.abort_upload(&file.key, &file.upload_id).await?;
+                self.abort_upload(&file.key, &file.upload_id).await?;
             }
         }
         Ok(())

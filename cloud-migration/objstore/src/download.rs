@@ -53,7 +53,7 @@ impl DumpStream {
     /// * [`ObjstoreError::ManifestMismatch`] if the file differs from its manifest entry.
     /// * [`ObjstoreError::Mismatch`] if the download keeps ending before the expected length.
     /// * [`ObjstoreError::Local`] if the decoder thread cannot be spawned.
-    /// * Any error of [`Target::download`] that retries did not resolve.
+    /// * Any error of [`Backend::download`](crate::Backend::download) that retries did not resolve.
     pub async fn next(&mut self) -> Result<Option<DumpItem>, ObjstoreError> {
         self.items.recv().await.transpose()
     }

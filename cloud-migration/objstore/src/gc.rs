@@ -31,8 +31,8 @@ impl Target {
     /// outside migration directories, and keys that are neither a dump file nor a plan, are never reported.
     ///
     /// # Errors
-    /// Fails as [`Self::get_manifest`] does if a manifest exists but cannot be read, and as
-    /// [`Self::list_objects`] does if a listing fails.
+    /// Fails as [`Self::get_manifest`] does if a manifest exists but cannot be read, and with a [request
+    /// error](ObjstoreError#request-errors) if a listing fails.
     pub async fn find_orphans(&self, active: &BTreeSet<String>) -> Result<Orphans, ObjstoreError> {
         let referenced = self.referenced_keys().await?;
         let is_collectable = |key: &str| {

@@ -17,7 +17,7 @@ use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
 use crate::retry::RequestFailure;
-use crate::target::WriteMode;
+use crate::target::{RequestOptions, WriteMode};
 use crate::upload::{CHUNK_BYTES, Pacer};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -82,8 +82,7 @@ fn is_loopback(url: &Url) -> bool {
 #[derive(Clone, Debug)]
 pub struct HttpClient {
     transport: Transport,
-    /// A request fails if no data is sent or received for this long.
-    idle_timeout: Duration,
+    pub options: RequestOptions,
 }
 
 /// The time at which a request last sent or received data. Clones share it.
@@ -116,13 +115,13 @@ impl ActivityTracker {
 
 impl HttpClient {
     /// Creates a client that sends requests over the network.
-    pub fn new(idle_timeout: Duration) -> Self {
-        Self { transport: Transport::Network(Arc::default()), idle_timeout }
+    pub fn new(options: RequestOptions) -> Self {
+        Self { transport: Transport::Network(Arc::default()), options }
     }
 
     /// Creates a client that passes requests to `service`.
-    pub fn in_process(service: InProcessService, idle_timeout: Duration) -> Self {
-        Self { transport: Transport::InProcess(service), idle_timeout }
+    pub fn in_process(service: InProcessService, options: RequestOptions) -> Self {
+        Self { transport: Transport::InProcess(service), options }
     }
 
     /// Sends a request and reads the whole response. An S3 error in the body of a 200 response is a failure.
@@ -155,21 +154,17 @@ impl HttpClient {
         self.until_idle(&activity, self.execute(request, &activity)).await
     }
 
-    /// Returns how long a request may go without transferring data.
-    pub fn idle_timeout(&self) -> Duration {
-        self.idle_timeout
-    }
-
     async fn until_idle<T>(
         &self,
         activity: &ActivityTracker,
         work: impl Future<Output = Result<T, RequestFailure>>,
     ) -> Result<T, RequestFailure> {
+        let idle_timeout = self.options.idle_timeout;
         tokio::select! {
             biased;
             result = work => result,
-            () = activity.wait_until_idle(self.idle_timeout) => {
-                Err(RequestFailure::no_response(format!("no data transferred for {:?}", self.idle_timeout)))
+            () = activity.wait_until_idle(idle_timeout) => {
+                Err(RequestFailure::no_response(format!("no data transferred for {idle_timeout:?}")))
             }
         }
     }

@@ -11,7 +11,8 @@
 //! prefix, or a [`MigrationStore`], an HTTP service that holds an S3 bucket's credentials and issues
 //! presigned URLs. Either way, the `object_store` crate builds the requests and parses the responses. This
 //! crate sends them, so that timeouts, limits and retries ([`FailureClass`], [`RetryPolicy`]) are the same
-//! everywhere. A target can also be a directory, in which each object is a file (`target/directory.rs`).
+//! everywhere. A target can also be a directory, in which each object is a file. All three implement
+//! [`Backend`].
 //!
 //! # Layout of a target
 //!
@@ -75,11 +76,12 @@ pub use http::InProcessService;
 pub use retry::{FailureClass, RetryPolicy};
 pub use server::{MigrationStore, ServerOptions};
 pub use target::{
-    Download, ListedObject, ListedPart, ListedUpload, Location, ObjectMeta, Registration, RequestOptions,
-    Target, WriteMode,
+    Backend, Bucket, Download, ListedObject, ListedUpload, Location, ObjectMeta, RequestOptions, Target,
+    WriteMode,
 };
 pub use upload::{
-    LocalFile, LocalFiles, MultipartUpload, NoopUploadEvents, PART_BYTES_MAX, PART_BYTES_MIN, PARTS_MAX,
-    ResumeState, SystemFiles, UploadEvents, UploadJob, UploadLimits, UploadedObject, Uploader, part_bytes,
+    LocalFile, LocalFiles, MultipartUpload, NoopUploadEvents, OpenUpload, PART_BYTES_MAX, PART_BYTES_MIN,
+    PARTS_MAX, ResumeState, SystemFiles, UploadEvents, UploadJob, UploadLimits, UploadedObject, Uploader,
+    part_bytes,
 };
 pub use verify::{NoopVerifyEvents, VerifyDepth, VerifyEvents, VerifyReport};

@@ -1,4 +1,10 @@
 //! Classifies failed requests and decides how long to wait before a retry.
+//!
+//! | class | handling |
+//! |---|---|
+//! | `Busy`, `ChecksumMismatch` | retried up to [`RetryPolicy::retries_max`] times |
+//! | `Denied` | retried once with a new URL, in case the old one had expired |
+//! | all others | returned immediately |
 
 use std::error::Error;
 use std::time::Duration;
@@ -215,6 +221,53 @@ impl RetryPolicy {
     /// Returns the delay, with jitter, after `failures` consecutive failures.
     pub(crate) fn delay(&self, failures: u32) -> Duration {
         Backoff::new(self.initial_delay, self.delay_max).delay_after(failures, &ThreadRandom)
+    }
+
+    /// Sends a request, and retries it as the module docs describe.
+    pub(crate) async fn run<T, E: Classified, F: Future<Output = Result<T, E>>>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> Result<T, E> {
+        let mut attempts = 0;
+        let mut was_denied = false;
+        loop {
+            let failure = match request().await {
+                Ok(response) => return Ok(response),
+                Err(failure) => failure,
+            };
+            attempts += 1;
+            let retryable = match failure.class() {
+                FailureClass::Busy | FailureClass::ChecksumMismatch => true,
+                FailureClass::Denied => !std::mem::replace(&mut was_denied, true),
+                _ => false,
+            };
+            if !retryable || attempts > self.retries_max {
+                return Err(failure);
+            }
+            tokio::time::sleep(self.delay(attempts)).await;
+        }
+    }
+}
+
+/// An error whose class decides whether [`RetryPolicy::run`] retries.
+pub(crate) trait Classified {
+    fn class(&self) -> FailureClass;
+}
+
+impl Classified for RequestFailure {
+    fn class(&self) -> FailureClass {
+        self.class
+    }
+}
+
+impl Classified for ObjstoreError {
+    fn class(&self) -> FailureClass {
+        match self {
+            Self::Unreachable { .. } | Self::Busy { .. } => FailureClass::Busy,
+            Self::Denied { .. } => FailureClass::Denied,
+            Self::Mismatch { .. } => FailureClass::ChecksumMismatch,
+            _ => FailureClass::Refused,
+        }
     }
 }
 

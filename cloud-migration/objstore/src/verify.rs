@@ -147,7 +147,7 @@ impl Target {
     async fn check_file_metadata(&self, file: &ManifestFile, etags: Etags) -> Result<(), ObjstoreError> {
         let stat = self.head(&file.key).await?;
         let stat = stat.ok_or_else(|| ObjstoreError::NotFound { key: file.key.clone() })?;
-        let with_etag = etags == Etags::Compare && self.directory().is_none();
+        let with_etag = etags == Etags::Compare && self.bucket().is_some();
         let detail = if stat.length != file.length {
             format!("the size is {} bytes, but the manifest lists {}", stat.length, file.length)
         } else if with_etag && stat.etag.trim_matches('"') != file.etag.trim_matches('"') {

@@ -17,7 +17,7 @@ use crate::protocol::{
     CompleteRequest, CompleteResponse, CreateMigrationResponse, MultipartRequest, MultipartResponse, OpKind,
     UrlRequest, UrlResponse,
 };
-use crate::target::{S3Op, WriteMode};
+use crate::target::{Bucket, S3Op, WriteMode};
 use crate::upload::PARTS_MAX;
 
 /// The marker object that records that a store migration exists.
@@ -38,7 +38,7 @@ type StoreState = State<MigrationStore>;
 /// Checks that the client is authorized and that the bucket can be listed, written and read.
 pub async fn status(State(store): StoreState, headers: HeaderMap) -> ApiResult<serde_json::Value> {
     store.authorize(&headers)?;
-    store.inner.target.check_listable().await?;
+    store.bucket().check_listable().await?;
     store.inner.target.probe_write().await?;
     Ok(Json(serde_json::json!({ "status": "ready" })))
 }
@@ -81,7 +81,7 @@ pub async fn multipart(
             );
             return Err(ApiError::invalid(detail));
         }
-        None => store.inner.target.create_upload(&format!("{id}/{file}"), request.part_count).await?,
+        None => store.bucket().create_upload(&format!("{id}/{file}"), request.part_count).await?,
     };
     let mut multipart_urls = BTreeMap::new();
     for number in first..=last {
@@ -102,7 +102,7 @@ pub async fn complete(
     store.ensure_writable(&id).await?;
     let key = format!("{id}/{}", validate_file(request.file.as_deref())?);
     let upload = &request.multipart_upload_id;
-    let etag = store.inner.target.complete_upload(&key, upload, &request.multipart_etags).await?;
+    let etag = store.bucket().complete_upload(&key, upload, &request.multipart_etags).await?;
     Ok(Json(CompleteResponse { etag }))
 }
 
@@ -197,8 +197,12 @@ impl MigrationStore {
         Ok(())
     }
 
+    fn bucket(&self) -> &Bucket {
+        self.inner.target.bucket().expect("`new` accepts only a bucket")
+    }
+
     async fn sign(&self, op: &S3Op<'_>, id: &str, file: &str) -> Result<String, ApiError> {
-        let url = self.inner.target.presign(op, &format!("{id}/{file}"), self.inner.url_ttl).await?;
+        let url = self.bucket().presign(op, &format!("{id}/{file}"), self.inner.url_ttl).await?;
         Ok(url.into())
     }
 }

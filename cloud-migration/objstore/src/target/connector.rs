@@ -68,7 +68,7 @@ impl Connector {
         match &self.route {
             Route::S3 { .. } | Route::Gcs | Route::Azure { .. } => {}
             Route::Presigned(store) => {
-                let presigned = store.presign(&self.http, request.method(), request.uri()).await?;
+                let presigned = store.presign(request.method(), request.uri()).await?;
                 *request.uri_mut() = presigned;
             }
             Route::Credentials => return self.fetch_credentials(request).await,

@@ -18,18 +18,21 @@
 //! * A mount may hang, so all I/O runs on the blocking pool, with a timeout and a bound on the threads.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use flotilla_dump::{MANIFEST_NAME, PLAN_NAME};
+use futures::{StreamExt, stream};
 use tokio::sync::Semaphore;
 
-use super::{ListedObject, ListedUpload, ObjectMeta, WriteMode};
+use super::{Backend, Download, ListedObject, ListedUpload, ObjectMeta, WriteMode};
 use crate::error::ObjstoreError;
+use crate::upload::{OpenUpload, UploadedObject};
 
 /// Bounds the threads of this process that a hanging mount can block.
 static THREADS: Semaphore = Semaphore::const_new(32);
@@ -122,104 +125,9 @@ impl Directory {
         Ok(resolved)
     }
 
-    /// Returns the size of a file, or `None` if it does not exist. A file has no ETag.
-    pub async fn head(&self, key: &str) -> Result<Option<ObjectMeta>, ObjstoreError> {
-        let length = self.run_at("read", key, |_, path| regular_file_length(&path)).await?;
-        Ok(length.map(|length| ObjectMeta { length, etag: String::new() }))
-    }
-
-    /// Opens a file for reading from the offset `from`.
-    pub async fn open(&self, key: &str, from: u64) -> Result<FileReader, ObjstoreError> {
-        let open = |_: &Path, path: PathBuf| {
-            regular_file_length(&path)?.map(|length| Ok((File::open(&path)?, length))).transpose()
-        };
-        let opened = self.run_at("read", key, open).await?;
-        let (file, length) = opened.ok_or_else(|| ObjstoreError::NotFound { key: key.to_owned() })?;
-        let remaining = length.saturating_sub(from);
-        Ok(FileReader {
-            directory: self.clone(),
-            key: key.to_owned(),
-            file: file.into(),
-            offset: from,
-            remaining,
-        })
-    }
-
-    /// Reads a file of up to `bytes_max` bytes.
-    pub async fn get(&self, key: &str, bytes_max: u64) -> Result<Bytes, ObjstoreError> {
-        let FileReader { file, remaining, .. } = self.open(key, 0).await?;
-        self.run("read", key, move || {
-            if remaining > bytes_max {
-                return Err(ErrorKind::FileTooLarge.into());
-            }
-            let mut bytes = Vec::new();
-            (&*file).take(remaining).read_to_end(&mut bytes)?;
-            Ok(bytes.into())
-        })
-        .await
-    }
-
-    /// Writes a small file.
-    pub async fn put(&self, key: &str, bytes: Bytes, mode: WriteMode) -> Result<(), ObjstoreError> {
-        let write = move |root: &Path, path| {
-            let mut partial = PartialFile::create(root, path)?;
-            partial.write(&bytes)?;
-            partial.publish(mode)
-        };
-        match self.run_at("write", key, write).await {
-            Err(ObjstoreError::Directory { source, .. })
-                if mode == WriteMode::CreateOnly && source.kind() == ErrorKind::AlreadyExists =>
-            {
-                Err(ObjstoreError::Exists { key: key.to_owned() })
-            }
-            other => other,
-        }
-    }
-
     /// Starts to write the file `key`.
     pub async fn create(&self, key: &str) -> Result<PartialFile, ObjstoreError> {
         self.run_at("write", key, PartialFile::create).await
-    }
-
-    /// Makes the name of an existing file durable. The attempt that published it may have failed before that.
-    pub async fn sync_name(&self, key: &str) -> Result<(), ObjstoreError> {
-        self.run_at("write", key, |root, path| sync_parents(root, &path)).await
-    }
-
-    /// Deletes a file if it exists, and then the subdirectories that this leaves empty.
-    pub async fn delete(&self, key: &str) -> Result<(), ObjstoreError> {
-        self.run_at("delete", key, |root, path| {
-            ignore_missing(fs::remove_file(&path))?;
-            for dir in path.ancestors().skip(1) {
-                if dir == root || fs::remove_dir(dir).is_err() {
-                    // The deletion of a manifest must be durable before the files that it lists are deleted.
-                    return ignore_missing(sync_dir(dir)).map(drop);
-                }
-            }
-            Ok(())
-        })
-        .await
-    }
-
-    /// Removes the directory itself if it is empty. Best effort.
-    pub async fn remove_if_empty(&self) {
-        let _ = self.run_at("delete", "", |root, _| fs::remove_dir(root)).await;
-    }
-
-    /// Deletes the partial file of `key` with the id `upload`.
-    pub async fn abort_upload(&self, key: &str, upload: &str) -> Result<(), ObjstoreError> {
-        self.delete(&format!("{key}.{upload}{PARTIAL_SUFFIX}")).await
-    }
-
-    /// Lists up to `count` complete files of dumps whose keys start with `prefix`.
-    pub async fn list_objects(&self, prefix: &str, count: usize) -> Result<Vec<ListedObject>, ObjstoreError> {
-        let files = self.list(prefix, count).await?.into_iter().filter(|(key, _)| is_dump_file(key));
-        Ok(files.map(|(key, size)| ListedObject { key, size, etag: String::new() }).collect())
-    }
-
-    /// Lists the partial files of dumps whose keys start with `prefix`.
-    pub async fn list_uploads(&self, prefix: &str) -> Result<Vec<ListedUpload>, ObjstoreError> {
-        Ok(self.list(prefix, usize::MAX).await?.iter().filter_map(|(key, _)| parse_partial(key)).collect())
     }
 
     async fn list(&self, prefix: &str, count: usize) -> Result<Vec<(String, u64)>, ObjstoreError> {
@@ -235,34 +143,97 @@ impl Directory {
     }
 }
 
-/// Reads a file in chunks.
-#[derive(Debug)]
-pub struct FileReader {
-    directory: Directory,
-    key: String,
-    file: Arc<File>,
-    offset: u64,
-    /// The number of bytes that have not been read yet.
-    pub remaining: u64,
-}
-
-impl FileReader {
-    /// Returns the next chunk, or `None` at the end of the file.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, ObjstoreError> {
-        let file = self.file.clone();
-        let offset = self.offset;
-        let length = self.remaining.min(READ_BYTES);
-        if length == 0 {
-            return Ok(None);
-        }
-        let read = move || {
-            let mut chunk = vec![0; length as usize];
-            file.read_exact_at(&mut chunk, offset).map(|()| chunk)
+#[async_trait]
+impl Backend for Directory {
+    async fn put_stored(&self, key: &str, bytes: Bytes, mode: WriteMode) -> Result<String, ObjstoreError> {
+        let write = move |root: &Path, path| {
+            let mut partial = PartialFile::create(root, path)?;
+            partial.write(&bytes)?;
+            partial.publish(mode)
         };
-        let chunk = self.directory.run("read", &self.key, read).await?;
-        self.offset += length;
-        self.remaining -= length;
-        Ok(Some(chunk.into()))
+        match self.run_at("write", key, write).await {
+            Err(ObjstoreError::Directory { source, .. })
+                if mode == WriteMode::CreateOnly && source.kind() == ErrorKind::AlreadyExists =>
+            {
+                Err(ObjstoreError::Exists { key: key.to_owned() })
+            }
+            other => other.map(|()| String::new()),
+        }
+    }
+
+    async fn put_file(&self, upload: OpenUpload<'_>) -> Result<UploadedObject, ObjstoreError> {
+        upload.copy_to(self).await
+    }
+
+    async fn download(&self, key: &str, from: u64) -> Result<Download, ObjstoreError> {
+        let open = |_: &Path, path: PathBuf| {
+            regular_file_length(&path)?.map(|length| Ok((Arc::new(File::open(&path)?), length))).transpose()
+        };
+        let opened = self.run_at("read", key, open).await?;
+        let (file, end) = opened.ok_or_else(|| ObjstoreError::NotFound { key: key.to_owned() })?;
+        let directory = self.clone();
+        let key = key.to_owned();
+        let chunks = stream::iter((from..end).step_by(READ_BYTES as usize)).then(move |offset| {
+            let file = file.clone();
+            let read = move || {
+                let mut chunk = vec![0; READ_BYTES.min(end - offset) as usize];
+                file.read_exact_at(&mut chunk, offset).map(|()| Bytes::from(chunk))
+            };
+            let directory = directory.clone();
+            let key = key.clone();
+            async move { directory.run("read", &key, read).await }
+        });
+        Ok(Download { length: end.saturating_sub(from), chunks: chunks.boxed() })
+    }
+
+    async fn head(&self, key: &str) -> Result<Option<ObjectMeta>, ObjstoreError> {
+        let length = self.run_at("read", key, |_, path| regular_file_length(&path)).await?;
+        Ok(length.map(|length| ObjectMeta { length, etag: String::new() }))
+    }
+
+    async fn sync(&self, key: &str) -> Result<(), ObjstoreError> {
+        self.run_at("write", key, |root, path| sync_parents(root, &path)).await
+    }
+
+    /// Also deletes the subdirectories that this leaves empty.
+    async fn delete(&self, key: &str) -> Result<(), ObjstoreError> {
+        self.run_at("delete", key, |root, path| {
+            ignore_missing(fs::remove_file(&path))?;
+            for dir in path.ancestors().skip(1) {
+                if dir == root || fs::remove_dir(dir).is_err() {
+                    // The deletion of a manifest must be durable before the files that it lists are deleted.
+                    return ignore_missing(sync_dir(dir)).map(drop);
+                }
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    async fn remove_if_empty(&self) {
+        let _ = self.run_at("delete", "", |root, _| fs::remove_dir(root)).await;
+    }
+
+    async fn abort_upload(&self, key: &str, upload: &str) -> Result<(), ObjstoreError> {
+        self.delete(&format!("{key}.{upload}{PARTIAL_SUFFIX}")).await
+    }
+
+    async fn list_some_objects(
+        &self,
+        prefix: &str,
+        count: usize,
+    ) -> Result<Vec<ListedObject>, ObjstoreError> {
+        let files = self.list(prefix, count).await?.into_iter().filter(|(key, _)| is_dump_file(key));
+        Ok(files.map(|(key, size)| ListedObject { key, size, etag: String::new() }).collect())
+    }
+
+    async fn list_uploads(&self, prefix: &str) -> Result<Vec<ListedUpload>, ObjstoreError> {
+        Ok(self.list(prefix, usize::MAX).await?.iter().filter_map(|(key, _)| parse_partial(key)).collect())
+    }
+
+    /// A partial file never has parts.
+    async fn is_upload_empty(&self, _: &ListedUpload) -> Result<bool, ObjstoreError> {
+        Ok(true)
     }
 }
 

@@ -1,31 +1,25 @@
 //! [`Target`], the client for the location of one dump.
 //!
-//! Requests to a [`bucket`] are built by `object_store` and sent by the [`connector`]. For a migration store,
-//! the connector first obtains a presigned URL from the service ([`store`]), which also starts and completes
-//! multipart uploads on the client's behalf. Error handling and integrity checks are shared.
+//! A target stores its bytes in a [`Backend`], and adds what is the same for all of them: encryption, the
+//! manifest ([`objects`]) and [`cleanup`].
 //!
-//! [`Target::retry`] retries according to the [`FailureClass`], with exponential backoff:
-//!
-//! | class | handling |
+//! | backend | how it works |
 //! |---|---|
-//! | `Busy`, `ChecksumMismatch` | retried up to [`RetryPolicy::retries_max`] times |
-//! | `Denied` | retried once with a new URL, in case the old one had expired |
-//! | all others | returned immediately |
-//!
-//! All keys are relative to the target's prefix. The operations are in [`objects`] (single objects and the
-//! manifest), [`multipart`] (multipart upload requests) and [`listing`] (listing and cleanup).
-//!
-//! A target that is a [`directory`] sends no requests. Each basic operation goes to the file system instead.
+//! | [`directory`] | Each object is a file. |
+//! | [`bucket`] | `object_store` builds each request, and the [`connector`] sends it. |
+//! | a bucket behind a migration [`store`] | The connector first has the service [`presign`] each request. |
 
+mod backend;
 mod bucket;
+mod cleanup;
 mod connector;
 mod directory;
-mod listing;
 mod multipart;
 mod objects;
 mod presign;
 mod store;
 
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,14 +31,16 @@ use crate::credentials::Credentials;
 use crate::encryption::Keyring;
 use crate::error::ObjstoreError;
 use crate::http::{HttpClient, InProcessService};
-use crate::retry::{FailureClass, RequestFailure, RetryPolicy};
+use crate::retry::RetryPolicy;
 
-use bucket::{Bucket, Presigner};
+pub use backend::{Backend, Download, ListedObject, ListedUpload, ObjectMeta};
+pub use bucket::Bucket;
 pub(crate) use directory::Directory;
-pub use listing::{ListedObject, ListedUpload};
-pub use multipart::ListedPart;
-pub use objects::{Download, ObjectMeta};
-pub use store::Registration;
+pub(crate) use multipart::ListedPart;
+use store::StoreClient;
+
+/// What error messages call a store whose host is not known.
+const UNKNOWN_HOST: &str = "the store";
 
 /// The URL of a target and the source of its credentials.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -84,27 +80,22 @@ pub enum WriteMode {
 /// A client for the bucket prefix, directory or migration store that holds one dump. Clones share
 /// connections.
 ///
-/// All keys that its methods take or return are relative to the target's prefix.
+/// It dereferences to its [`Backend`]. All keys that its methods take or return are relative to the target's
+/// prefix.
 #[derive(Clone, Debug)]
 pub struct Target {
-    inner: Arc<Inner>,
+    address: Arc<TargetAddress>,
+    backend: Arc<dyn Backend>,
+    retries: RetryPolicy,
     keys: Arc<Keyring>,
 }
 
-#[derive(Debug)]
-struct Inner {
-    address: TargetAddress,
-    /// The host and port, for error messages.
-    host: String,
-    http: HttpClient,
-    options: RequestOptions,
-    backend: Backend,
-}
+impl Deref for Target {
+    type Target = dyn Backend;
 
-#[derive(Debug)]
-enum Backend {
-    Directory(Directory),
-    Bucket(Bucket),
+    fn deref(&self) -> &Self::Target {
+        &*self.backend
+    }
 }
 
 /// An S3 operation and its parameters, apart from the object key, for presigning and error messages.
@@ -203,7 +194,7 @@ impl Target {
     pub fn in_process(location: &Location, service: InProcessService) -> Result<Self, ObjstoreError> {
         let address: TargetAddress = location.url.parse()?;
         let options = RequestOptions::default();
-        let http = HttpClient::in_process(service, options.idle_timeout);
+        let http = HttpClient::in_process(service, options);
         let TargetAddress::Bucket { cloud, bucket, prefix } = &address else {
             return Err(ObjstoreError::Invalid("an in-process store has only buckets".to_owned()));
         };
@@ -211,9 +202,9 @@ impl Target {
             .with("AWS_ACCESS_KEY_ID", "none")
             .with("AWS_SECRET_ACCESS_KEY", "none")
             .with("AWS_SKIP_SIGNATURE", "true");
-        let backend = Backend::Bucket(Bucket::open(*cloud, bucket, prefix, &unsigned, &http)?);
-        let host = "the store".to_owned();
-        Ok(Self { inner: Arc::new(Inner { address, host, http, options, backend }), keys: Arc::default() })
+        let backend =
+            Arc::new(Bucket::open(*cloud, bucket, prefix, &unsigned, http, UNKNOWN_HOST.to_owned())?);
+        Ok(Self { address: Arc::new(address), backend, retries: options.retries, keys: Arc::default() })
     }
 
     /// Opens a target with the given credentials, ignoring `location.credentials_file`.
@@ -242,25 +233,22 @@ impl Target {
             crate::address::validate_id(external)?;
             *id = Some(external.clone());
         }
-        let http = HttpClient::new(options.idle_timeout);
-        let (host, backend) = match &address {
+        let http = HttpClient::new(options);
+        let backend: Arc<dyn Backend> = match &address {
             TargetAddress::Bucket { cloud, bucket, prefix } => {
-                let bucket = Bucket::open(*cloud, bucket, prefix, credentials, &http)?;
-                (credentials.host(*cloud).unwrap_or_else(|| "the store".to_owned()), Backend::Bucket(bucket))
+                let host = credentials.host(*cloud).unwrap_or_else(|| UNKNOWN_HOST.to_owned());
+                Arc::new(Bucket::open(*cloud, bucket, prefix, credentials, http, host)?)
             }
             TargetAddress::Directory { path } => {
-                let directory = Directory::new(path.clone(), roots, options.idle_timeout);
-                ("the file system".to_owned(), Backend::Directory(directory))
+                Arc::new(Directory::new(path.clone(), roots, options.idle_timeout))
             }
             TargetAddress::MigrationStore { base, id } => {
-                let store = store::StoreClient::new(base, id.clone(), credentials.store_token())?;
-                (store.host(), Backend::Bucket(Bucket::behind(store, &http)))
+                let store = StoreClient::new(base, id.clone(), credentials.store_token(), http.clone())?;
+                Arc::new(Bucket::behind(store, http))
             }
         };
-        Ok(Self {
-            inner: Arc::new(Inner { address, host, http, options, backend }),
-            keys: Arc::new(credentials.keyring()?),
-        })
+        let keys = Arc::new(credentials.keyring()?);
+        Ok(Self { address: Arc::new(address), backend, retries: options.retries, keys })
     }
 
     /// Returns the keys with which [`Self::put`] encrypts, and [`Self::get`] and [`Self::read_file`] decrypt.
@@ -276,73 +264,10 @@ impl Target {
 
     /// Returns the target's address, which contains no secrets.
     pub fn address(&self) -> &TargetAddress {
-        &self.inner.address
-    }
-
-    /// Returns the store's host and port for logs, or a generic description if they are unknown.
-    pub fn host(&self) -> &str {
-        &self.inner.host
-    }
-
-    pub(crate) fn directory(&self) -> Option<&Directory> {
-        match &self.inner.backend {
-            Backend::Directory(directory) => Some(directory),
-            Backend::Bucket(_) => None,
-        }
-    }
-
-    fn bucket(&self) -> Result<&Bucket, RequestFailure> {
-        match &self.inner.backend {
-            Backend::Bucket(bucket) => Ok(bucket),
-            Backend::Directory(_) => {
-                Err(RequestFailure::not_implemented("a directory has no multipart uploads or presigned URLs"))
-            }
-        }
-    }
-
-    fn migration_store(&self) -> Option<&store::StoreClient> {
-        match &self.bucket().ok()?.presigner {
-            Presigner::MigrationStore(store) => Some(store),
-            Presigner::Keys(_) | Presigner::None => None,
-        }
-    }
-
-    pub(crate) fn http(&self) -> &HttpClient {
-        &self.inner.http
+        &self.address
     }
 
     pub(crate) fn retries(&self) -> RetryPolicy {
-        self.inner.options.retries
-    }
-
-    pub(crate) fn to_error(&self, failure: RequestFailure, op: &S3Op<'_>, key: &str) -> ObjstoreError {
-        failure.into_error(&op.describe(key), key, self.host())
-    }
-
-    /// Sends a request and retries it as described in the module docs.
-    async fn retry<T, F: Future<Output = Result<T, RequestFailure>>>(
-        &self,
-        request: impl Fn() -> F,
-    ) -> Result<T, RequestFailure> {
-        let retries = self.retries();
-        let mut attempts = 0;
-        let mut was_denied = false;
-        loop {
-            let failure = match request().await {
-                Ok(response) => return Ok(response),
-                Err(failure) => failure,
-            };
-            attempts += 1;
-            let retryable = match failure.class {
-                FailureClass::Busy | FailureClass::ChecksumMismatch => true,
-                // The URL may have expired, so retry once with a new one. A second denial is final.
-                FailureClass::Denied => !std::mem::replace(&mut was_denied, true),
-                _ => false,
-            };
-            if !retryable || attempts > retries.retries_max {
-                return Err(failure);
-            }
-            tokio::time::sleep(retries.delay(attempts)).await;
-        }
+        self.retries
     }
 }

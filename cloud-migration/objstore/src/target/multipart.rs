@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::bucket::url_field;
 use super::presign::URL_TTL;
-use super::{S3Op, Target};
+use super::{Bucket, ListedUpload, S3Op};
 use crate::error::ObjstoreError;
 use crate::retry::{FailureClass, RequestFailure};
 
@@ -38,21 +38,27 @@ struct PartsPage {
     next_part_number_marker: Option<u32>,
 }
 
-impl Target {
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct UploadsPage {
+    #[serde(rename = "Upload")]
+    uploads: Vec<ListedUpload>,
+    is_truncated: bool,
+    next_key_marker: Option<String>,
+    next_upload_id_marker: Option<String>,
+}
+
+impl Bucket {
     /// Starts a multipart upload of `parts` parts and returns its upload id.
     ///
     /// # Errors
     /// Returns a [request error](ObjstoreError#request-errors).
     pub async fn create_upload(&self, key: &str, parts: u32) -> Result<String, ObjstoreError> {
-        let op = S3Op::Create;
         if let Some(store) = self.migration_store() {
-            return self.with_retries(&op.describe(key), || store.create(self.http(), key, parts)).await;
+            return store.create(key, parts).await;
         }
-        let create = || async move {
-            let bucket = self.bucket()?;
-            Ok(bucket.client.create_multipart(&bucket.path(key)?).await?)
-        };
-        let id = self.retry(create).await.map_err(|failure| self.to_error(failure, &op, key))?;
+        let create = || async move { Ok(self.client.create_multipart(&self.path(key)?).await?) };
+        let id = self.send(S3Op::Create, key, create).await?;
         // Azure has no upload ids, but the job needs one to tell the parts of two uploads apart.
         Ok(if id.is_empty() { format!("{:016x}", rand::random::<u64>()) } else { id })
     }
@@ -81,18 +87,14 @@ impl Target {
         number: u32,
         bytes: Bytes,
     ) -> Result<String, RequestFailure> {
-        let bucket = self.bucket()?;
-        let path = bucket.path(key)?;
+        let path = self.path(key)?;
         let upload = url_field(upload)?;
-        let sent = bucket.client.put_part(&path, &upload, number as usize - 1, bytes.into());
+        let sent = self.client.put_part(&path, &upload, number as usize - 1, bytes.into());
         Ok(sent.await?.content_id)
     }
 
     /// Returns the uploaded parts by part number, or `None` if the upload does not exist. Only for S3.
-    ///
-    /// # Errors
-    /// Returns a [request error](ObjstoreError#request-errors).
-    pub async fn list_parts(
+    pub(crate) async fn list_parts(
         &self,
         key: &str,
         upload: &str,
@@ -129,34 +131,48 @@ impl Target {
         etags: &BTreeMap<u32, String>,
     ) -> Result<String, RequestFailure> {
         if let Some(store) = self.migration_store() {
-            return store.complete(self.http(), key, upload, etags).await;
+            return store.complete(key, upload, etags).await;
         }
         if etags.is_empty() || etags.keys().zip(1_u32..).any(|(number, expected)| *number != expected) {
             return Err(RequestFailure::refused("the parts must be numbered from 1, without gaps"));
         }
         let parts = etags.values().map(|etag| PartId { content_id: etag.clone() }).collect();
-        let bucket = self.bucket()?;
-        let completed =
-            bucket.client.complete_multipart(&bucket.path(key)?, &url_field(upload)?, parts).await?;
+        let completed = self.client.complete_multipart(&self.path(key)?, &url_field(upload)?, parts).await?;
         completed.e_tag.ok_or_else(RequestFailure::invalid_response)
     }
 
-    /// Aborts a multipart upload and confirms that no parts remain. Succeeds if the upload does not exist.
-    ///
-    /// # Errors
-    /// Returns [`ObjstoreError::Busy`] if parts remain after several attempts, or another [request
-    /// error](ObjstoreError#request-errors).
-    pub async fn abort_upload(&self, key: &str, upload: &str) -> Result<(), ObjstoreError> {
-        if let Some(directory) = self.directory() {
-            return directory.abort_upload(key, upload).await;
+    /// Lists the incomplete multipart uploads under `prefix`, or none if the store cannot list them.
+    pub(super) async fn list_multipart(&self, prefix: &str) -> Result<Vec<ListedUpload>, ObjstoreError> {
+        let mut found = Vec::new();
+        let mut key = String::new();
+        let mut upload = String::new();
+        loop {
+            let op = S3Op::ListUploads { key: &key, upload: &upload };
+            let page: UploadsPage = match self.presigned_page(&op, prefix).await {
+                Err(failure) if failure.class == FailureClass::NotImplemented => return Ok(found),
+                page => page.map_err(|failure| self.to_error(failure, &op, prefix))?,
+            };
+            let relative = page.uploads.into_iter().filter_map(|upload| {
+                let key = self.relative_key(&upload.key, prefix)?;
+                Some(ListedUpload { key, ..upload })
+            });
+            found.extend(relative);
+            let next =
+                (page.next_key_marker.unwrap_or_default(), page.next_upload_id_marker.unwrap_or_default());
+            if !page.is_truncated || next.0.is_empty() || next == (key.clone(), upload.clone()) {
+                return Ok(found);
+            }
+            (key, upload) = next;
         }
+    }
+
+    /// Aborts a multipart upload and confirms that no parts remain.
+    pub(super) async fn abort_multipart(&self, key: &str, upload: &str) -> Result<(), ObjstoreError> {
         let op = S3Op::Abort { upload };
-        let abort = || async move {
-            let bucket = self.bucket()?;
-            Ok(bucket.client.abort_multipart(&bucket.path(key)?, &url_field(upload)?).await?)
-        };
+        let abort =
+            || async move { Ok(self.client.abort_multipart(&self.path(key)?, &url_field(upload)?).await?) };
         for _ in 0..ABORT_ATTEMPTS_MAX {
-            match self.retry(abort).await {
+            match self.http.options.retries.run(abort).await {
                 Ok(()) => {}
                 Err(failure)
                     if matches!(failure.class, FailureClass::NoSuchUpload | FailureClass::NoSuchKey) =>

@@ -10,14 +10,14 @@ use reqwest::Url;
 use serde::de::DeserializeOwned;
 
 use super::bucket::Presigner;
-use super::{S3Op, Target};
+use super::{Bucket, S3Op};
 use crate::retry::RequestFailure;
 
 /// The lifetime of a URL for this process's own use. Each attempt signs a new URL, so it only has to outlast
 /// one request.
 pub const URL_TTL: Duration = Duration::from_secs(3600);
 
-impl Target {
+impl Bucket {
     /// Returns a presigned URL for `op`. For a listing, `key` is the prefix to list. The URL is valid for
     /// `ttl`, or for as long as the migration store decides.
     pub(crate) async fn presign(
@@ -26,15 +26,14 @@ impl Target {
         key: &str,
         ttl: Duration,
     ) -> Result<Url, RequestFailure> {
-        let bucket = self.bucket()?;
-        let signer = match &bucket.presigner {
+        let signer = match &self.presigner {
             Presigner::Keys(signer) => signer,
-            Presigner::MigrationStore(store) => return store.url(self.http(), op, key).await,
+            Presigner::MigrationStore(store) => return store.url(op, key).await,
             Presigner::None => return Err(RequestFailure::not_implemented("the bucket is not on S3")),
         };
         let is_listing = matches!(op, S3Op::ListUploads { .. } | S3Op::ListObjects { .. });
-        let path = if is_listing { Path::default() } else { bucket.path(key)? };
-        let options = SignedUrlOptions::new().with_query(query(op, &bucket.full_key(key)));
+        let path = if is_listing { Path::default() } else { self.path(key)? };
+        let options = SignedUrlOptions::new().with_query(query(op, &self.full_key(key)));
         Ok(signer.signed_url_opts(op.method(), &path, ttl, &options).await?)
     }
 
@@ -46,9 +45,9 @@ impl Target {
     ) -> Result<T, RequestFailure> {
         let fetch = || async move {
             let url = self.presign(op, key, URL_TTL).await?;
-            self.http().send(crate::http::request(op.method(), url.as_str(), Bytes::new())?).await
+            self.http.send(crate::http::request(op.method(), url.as_str(), Bytes::new())?).await
         };
-        let body = self.retry(fetch).await?.into_body();
+        let body = self.http.options.retries.run(fetch).await?.into_body();
         quick_xml::de::from_reader(&body[..]).map_err(|_| RequestFailure::invalid_response())
     }
 }

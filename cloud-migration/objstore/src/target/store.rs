@@ -23,15 +23,10 @@ use crate::retry::{FailureClass, RequestFailure};
 /// The number of part URLs requested at a time. A larger batch would risk expiring before it is used.
 const PART_URL_BATCH: u32 = 64;
 
-/// A cloud migration's registration at a migration store.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Registration {
-    /// The store migration id that the migration store assigned.
-    pub id: String,
-}
-
-/// A client for one store migration at a migration store. Its methods do not retry.
+/// A client for one store migration at a migration store. The methods that return a
+/// [`RequestFailure`] do not retry.
 pub struct StoreClient {
+    http: HttpClient,
     base: String,
     id: Option<String>,
     token: Option<HeaderValue>,
@@ -46,7 +41,12 @@ impl std::fmt::Debug for StoreClient {
 }
 
 impl StoreClient {
-    pub fn new(base: &str, id: Option<String>, token: Option<&str>) -> Result<Self, ObjstoreError> {
+    pub fn new(
+        base: &str,
+        id: Option<String>,
+        token: Option<&str>,
+        http: HttpClient,
+    ) -> Result<Self, ObjstoreError> {
         let header = |token: &str| {
             let mut value = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| {
                 ObjstoreError::Credentials("FLOTILLA_STORE_TOKEN has invalid characters".to_owned())
@@ -55,7 +55,7 @@ impl StoreClient {
             Ok::<_, ObjstoreError>(value)
         };
         let token = token.map(header).transpose()?;
-        Ok(Self { base: base.to_owned(), id, token, part_urls: Mutex::default() })
+        Ok(Self { http, base: base.to_owned(), id, token, part_urls: Mutex::default() })
     }
 
     pub fn host(&self) -> String {
@@ -75,7 +75,6 @@ impl StoreClient {
     /// Sends `body` as JSON to `resource`, a path under [`STORE_PATH`], and parses the JSON response.
     async fn call<T: DeserializeOwned>(
         &self,
-        http: &HttpClient,
         method: Method,
         resource: &str,
         body: &impl serde::Serialize,
@@ -88,7 +87,7 @@ impl StoreClient {
         if let Some(token) = &self.token {
             request.headers_mut().insert(AUTHORIZATION, token.clone());
         }
-        let response = http.send(request).await?;
+        let response = self.http.send(request).await?;
         serde_json::from_slice(response.body()).map_err(|_| {
             RequestFailure::refused("invalid response; check that the URL points to a migration store")
         })
@@ -101,19 +100,24 @@ impl StoreClient {
         Ok(format!("/{id}{rest}"))
     }
 
-    pub async fn register(&self, http: &HttpClient) -> Result<Registration, RequestFailure> {
-        let empty = serde_json::Value::Object(serde_json::Map::new());
-        let created: CreateMigrationResponse = self.call(http, Method::POST, "", &empty).await?;
-        Ok(Registration { id: created.id })
+    /// Calls the migration store's own API, with retries.
+    async fn with_retries<T, F: Future<Output = Result<T, RequestFailure>>>(
+        &self,
+        operation: &str,
+        request: impl Fn() -> F,
+    ) -> Result<T, ObjstoreError> {
+        let result = self.http.options.retries.run(request).await;
+        result.map_err(|failure| failure.into_error(operation, "the store migration", &self.host()))
     }
 
-    pub fn is_registered(&self) -> bool {
-        self.id.is_some()
+    /// Checks that the migration store is ready to accept a store migration.
+    pub async fn check_ready(&self) -> Result<(), ObjstoreError> {
+        self.with_retries("checking the migration store", || self.status()).await
     }
 
-    pub async fn status(&self, http: &HttpClient) -> Result<(), RequestFailure> {
+    async fn status(&self) -> Result<(), RequestFailure> {
         use FailureClass::{NoSuchKey, NotImplemented, Refused};
-        let response = match self.call::<serde_json::Value>(http, Method::GET, "", &()).await {
+        let response = match self.call::<serde_json::Value>(Method::GET, "", &()).await {
             Ok(response) if response["status"] == "ready" => return Ok(()),
             Ok(_) => "the status is not `ready`".to_owned(),
             Err(failure) if matches!(failure.class, NoSuchKey | Refused | NotImplemented) => failure.message,
@@ -125,20 +129,8 @@ impl StoreClient {
         )))
     }
 
-    pub async fn seal(&self, http: &HttpClient) -> Result<(), RequestFailure> {
-        let empty = serde_json::Value::Object(serde_json::Map::new());
-        let _: serde_json::Value =
-            self.call(http, Method::PUT, &self.migration_path("/uploaded")?, &empty).await?;
-        Ok(())
-    }
-
     /// Returns the presigned equivalent of an unsigned S3 request, whose path is the key.
-    pub async fn presign(
-        &self,
-        http: &HttpClient,
-        method: &Method,
-        uri: &Uri,
-    ) -> Result<Uri, RequestFailure> {
+    pub async fn presign(&self, method: &Method, uri: &Uri) -> Result<Uri, RequestFailure> {
         let invalid = || RequestFailure::refused("the migration store cannot presign this request");
         let url = Url::parse(&uri.to_string()).map_err(|_| invalid())?;
         let query: BTreeMap<String, String> = url.query_pairs().into_owned().collect();
@@ -160,34 +152,27 @@ impl StoreClient {
             ("DELETE", Some(upload)) => S3Op::Abort { upload },
             _ => return Err(invalid()),
         };
-        self.url(http, &op, key).await?.as_str().parse().map_err(|_| invalid())
+        self.url(&op, key).await?.as_str().parse().map_err(|_| invalid())
     }
 
     /// Returns a presigned URL for `op`. A cached part URL is used only once, so a retry gets a new one.
-    pub async fn url(&self, http: &HttpClient, op: &S3Op<'_>, key: &str) -> Result<Url, RequestFailure> {
+    pub async fn url(&self, op: &S3Op<'_>, key: &str) -> Result<Url, RequestFailure> {
         if let S3Op::Part { upload, number } = op {
-            return self.part_url(http, key, upload, *number).await;
+            return self.part_url(key, upload, *number).await;
         }
-        let response: UrlResponse = self
-            .call(http, Method::POST, &self.migration_path("/urls")?, &UrlRequest::from_op(op, key))
-            .await?;
+        let response: UrlResponse =
+            self.call(Method::POST, &self.migration_path("/urls")?, &UrlRequest::from_op(op, key)).await?;
         Url::parse(&response.url)
             .map_err(|_| RequestFailure::refused("the migration store returned an invalid URL"))
     }
 
-    async fn part_url(
-        &self,
-        http: &HttpClient,
-        key: &str,
-        upload: &str,
-        number: u32,
-    ) -> Result<Url, RequestFailure> {
+    async fn part_url(&self, key: &str, upload: &str, number: u32) -> Result<Url, RequestFailure> {
         let cached = self.part_urls.lock().remove(&(upload.to_owned(), number));
         if let Some(url) = cached {
             return Ok(url);
         }
         let last = number.saturating_add(PART_URL_BATCH - 1).min(crate::PARTS_MAX as u32);
-        let urls = self.request_part_urls(http, key, Some(upload), last, Some([number, last])).await?;
+        let urls = self.request_part_urls(key, Some(upload), last, Some([number, last])).await?;
         self.cache_part_urls(&urls)?;
         let url = self.part_urls.lock().remove(&(upload.to_owned(), number));
         url.ok_or_else(|| RequestFailure::refused("the migration store returned no URL for this part"))
@@ -205,7 +190,6 @@ impl StoreClient {
 
     async fn request_part_urls(
         &self,
-        http: &HttpClient,
         key: &str,
         upload: Option<&str>,
         part_count: u32,
@@ -217,26 +201,23 @@ impl StoreClient {
             multipart_upload_id: upload.map(ToOwned::to_owned),
             parts,
         };
-        self.call(http, Method::PUT, &self.migration_path("/multipart")?, &request).await
+        self.call(Method::PUT, &self.migration_path("/multipart")?, &request).await
     }
 
     /// Starts a multipart upload, caches the first batch of part URLs and returns the upload id.
-    pub async fn create(
-        &self,
-        http: &HttpClient,
-        key: &str,
-        part_count: u32,
-    ) -> Result<String, RequestFailure> {
-        let first = Some([1, part_count.min(PART_URL_BATCH)]);
-        let urls = self.request_part_urls(http, key, None, part_count, first).await?;
-        self.cache_part_urls(&urls)?;
-        Ok(urls.multipart_upload_id)
+    pub async fn create(&self, key: &str, part_count: u32) -> Result<String, ObjstoreError> {
+        let create = || async move {
+            let first = Some([1, part_count.min(PART_URL_BATCH)]);
+            let urls = self.request_part_urls(key, None, part_count, first).await?;
+            self.cache_part_urls(&urls)?;
+            Ok(urls.multipart_upload_id)
+        };
+        self.with_retries(&S3Op::Create.describe(key), create).await
     }
 
     /// Completes a multipart upload and returns the object's ETag.
     pub async fn complete(
         &self,
-        http: &HttpClient,
         key: &str,
         upload: &str,
         etags: &BTreeMap<u32, String>,
@@ -248,7 +229,7 @@ impl StoreClient {
             file: Some(key.to_owned()),
         };
         let done: CompleteResponse =
-            self.call(http, Method::PUT, &self.migration_path("/multipart/complete")?, &request).await?;
+            self.call(Method::PUT, &self.migration_path("/multipart/complete")?, &request).await?;
         Ok(done.etag)
     }
 }
@@ -264,20 +245,11 @@ impl Target {
     /// responds with 404, or [`ObjstoreError::Invalid`] if the returned id is malformed.
     pub async fn register(&self) -> Result<Option<String>, ObjstoreError> {
         let Some(store) = self.migration_store() else { return Ok(None) };
-        let created = self.with_retries("registering the upload", || store.register(self.http())).await?;
+        let empty = serde_json::json!({});
+        let register = || store.call::<CreateMigrationResponse>(Method::POST, "", &empty);
+        let created = store.with_retries("registering the upload", register).await?;
         crate::address::validate_id(&created.id)?;
         Ok(Some(created.id))
-    }
-
-    /// Returns true if the target is a bucket or has a store migration id, so that it can store objects.
-    pub(crate) fn is_registered(&self) -> bool {
-        self.migration_store().is_none_or(StoreClient::is_registered)
-    }
-
-    /// Checks that the migration store is ready to accept a store migration.
-    pub(crate) async fn check_store(&self) -> Result<(), ObjstoreError> {
-        let Some(store) = self.migration_store() else { return Ok(()) };
-        self.with_retries("checking the migration store", || store.status(self.http())).await
     }
 
     /// Marks the store migration as complete and read-only at the migration store. Idempotent, and a no-op
@@ -288,17 +260,19 @@ impl Target {
     /// if the store migration id is unknown, or another [request error](ObjstoreError#request-errors).
     pub async fn seal(&self) -> Result<(), ObjstoreError> {
         let Some(store) = self.migration_store() else { return Ok(()) };
-        self.with_retries("sealing the store migration", || store.seal(self.http())).await
+        let seal = || async move {
+            let path = store.migration_path("/uploaded")?;
+            store.call::<serde_json::Value>(Method::PUT, &path, &serde_json::json!({})).await
+        };
+        store.with_retries("sealing the store migration", seal).await.map(drop)
     }
 
-    /// Calls the migration store's own API, with retries.
-    pub(super) async fn with_retries<T, F: Future<Output = Result<T, RequestFailure>>>(
-        &self,
-        operation: &str,
-        request: impl Fn() -> F,
-    ) -> Result<T, ObjstoreError> {
-        self.retry(request)
-            .await
-            .map_err(|failure| failure.into_error(operation, "the store migration", self.host()))
+    /// Returns the migration store if the target has no store migration id yet, and so cannot have objects.
+    pub(super) fn unregistered_store(&self) -> Option<&StoreClient> {
+        self.migration_store().filter(|store| store.id.is_none())
+    }
+
+    fn migration_store(&self) -> Option<&StoreClient> {
+        self.bucket()?.migration_store()
     }
 }

@@ -8,21 +8,41 @@ use futures::{StreamExt, TryStreamExt};
 use super::body::{PACER, Pacer};
 use super::checked_file::CheckedFile;
 use super::events::{MultipartUpload, UploadEvents};
-use super::{ResumeState, UploadJob, Uploader};
+use super::{OpenUpload, ResumeState, UploadJob, UploadedObject, Uploader};
 use crate::error::ObjstoreError;
 use crate::retry::{FailureClass, RequestFailure};
-use crate::target::{ListedPart, S3Op, WriteMode};
+use crate::target::{Backend, Bucket, ListedPart, S3Op, WriteMode};
 
 /// The maximum number of attempts per file when the store loses the multipart upload or some of its parts.
 const UPLOAD_ATTEMPTS_MAX: u32 = 3;
 
+impl OpenUpload<'_> {
+    /// Uploads the file to `bucket`, unless an identical object is there.
+    pub(crate) async fn send_to(self, bucket: &Bucket) -> Result<UploadedObject, ObjstoreError> {
+        let Self { uploader, job, file, events } = self;
+        if let Some(etag) = uploader.existing_etag(job).await? {
+            return Ok(UploadedObject { etag, length: job.length, reused_bytes: job.length });
+        }
+        let part_bytes = uploader.part_bytes(job);
+        let file = CheckedFile::open(file, job, part_bytes).await?;
+        let upload = FileUpload { uploader, bucket, job, file, part_bytes, events };
+        let (etag, reused_bytes) = if uploader.is_multipart(job) {
+            Box::pin(upload.put_multipart()).await?
+        } else {
+            (upload.put_single().await?, 0)
+        };
+        Ok(UploadedObject { etag, length: job.length, reused_bytes })
+    }
+}
+
 /// The state of one file's upload.
-pub struct FileUpload<'a> {
-    pub uploader: &'a Uploader,
-    pub job: &'a UploadJob,
-    pub file: CheckedFile<'a>,
-    pub part_bytes: u64,
-    pub events: Arc<dyn UploadEvents>,
+struct FileUpload<'a> {
+    uploader: &'a Uploader,
+    bucket: &'a Bucket,
+    job: &'a UploadJob,
+    file: CheckedFile<'a>,
+    part_bytes: u64,
+    events: Arc<dyn UploadEvents>,
 }
 
 /// The failure to upload one part.
@@ -67,7 +87,7 @@ impl Drop for InFlightGuard<'_> {
 
 impl FileUpload<'_> {
     /// Uploads the file with a single PUT and returns the object's ETag.
-    pub async fn put_single(&self) -> Result<String, ObjstoreError> {
+    async fn put_single(&self) -> Result<String, ObjstoreError> {
         let etag = Box::pin(self.put_with_retries(None, 1)).await.map_err(|error| match error {
             PartError::Store(failure) => self.to_error(failure, &S3Op::Put),
             PartError::Local(error) => error,
@@ -78,7 +98,7 @@ impl FileUpload<'_> {
 
     /// Uploads the file in parts. Returns the object's ETag and the number of bytes reused from a resumed
     /// upload.
-    pub async fn put_multipart(&self) -> Result<(String, u64), ObjstoreError> {
+    async fn put_multipart(&self) -> Result<(String, u64), ObjstoreError> {
         let mut resume = self.job.resume.clone();
         let mut reused_bytes = 0;
         let mut upload_attempts = 0;
@@ -112,7 +132,7 @@ impl FileUpload<'_> {
     }
 
     fn to_error(&self, failure: RequestFailure, op: &S3Op<'_>) -> ObjstoreError {
-        self.uploader.target.to_error(failure, op, &self.job.key)
+        self.bucket.to_error(failure, op, &self.job.key)
     }
 
     /// Resumes the upload or creates a new one. Returns its id and the ETags of the parts that can be reused.
@@ -128,14 +148,13 @@ impl FileUpload<'_> {
             });
             return Ok((resume.upload_id.clone(), reusable));
         }
-        let target = &self.uploader.target;
         let key = &self.job.key;
         let parts = self.file.part_count();
-        let upload_id = target.create_upload(key, parts).await?;
+        let upload_id = self.bucket.create_upload(key, parts).await?;
         let started = MultipartUpload { upload_id, part_bytes: self.part_bytes, parts };
         if let Err(reason) = self.events.created(&started).await {
             // The id was not recorded, so abort the upload now or it would leak.
-            target.abort_upload(key, &started.upload_id).await?;
+            self.bucket.abort_upload(key, &started.upload_id).await?;
             return Err(ObjstoreError::NotRecorded(reason));
         }
         Ok((started.upload_id, BTreeMap::new()))
@@ -151,7 +170,7 @@ impl FileUpload<'_> {
             part.size == self.file.part_length(part.part_number)
                 && recorded.is_none_or(|etag| etag.trim_matches('"') == part.etag.trim_matches('"'))
         };
-        let mut parts = match self.uploader.target.list_parts(&self.job.key, &resume.upload_id).await {
+        let mut parts = match self.bucket.list_parts(&self.job.key, &resume.upload_id).await {
             Ok(Some(listed)) => {
                 listed.into_values().filter(is_intact).map(|part| (part.part_number, part.etag)).collect()
             }
@@ -196,7 +215,7 @@ impl FileUpload<'_> {
         Ok((number, etag))
     }
 
-    /// Uploads a part of `upload`, or else the whole file, and returns its ETag. Retries as [`crate::target`]
+    /// Uploads a part of `upload`, or else the whole file, and returns its ETag. Retries as [`crate::retry`]
     /// describes, and also lowers the concurrency limit when the store is busy.
     async fn put_with_retries(&self, upload: Option<&str>, number: u32) -> Result<String, PartError> {
         let retries = self.uploader.target.retries();
@@ -230,15 +249,15 @@ impl FileUpload<'_> {
     }
 
     async fn put_once(&self, upload: Option<&str>, number: u32) -> Result<String, PartError> {
-        let Uploader { target, concurrency, buffers, buffer_bytes, rate, .. } = self.uploader;
+        let Uploader { concurrency, buffers, buffer_bytes, rate, .. } = self.uploader;
         let _permit = concurrency.acquire().await;
         let _buffer = buffers.acquire_many(self.file.part_length(number).min(*buffer_bytes) as u32).await;
         let _in_flight = InFlightGuard::new(self);
         let bytes = self.file.read_part(number).await.map_err(PartError::Local)?;
         let put = async {
             match upload {
-                Some(upload) => target.put_part_once(&self.job.key, upload, number, bytes).await,
-                None => target.put_once(&self.job.key, bytes, WriteMode::Overwrite).await,
+                Some(upload) => self.bucket.put_part_once(&self.job.key, upload, number, bytes).await,
+                None => self.bucket.put_once(&self.job.key, bytes, WriteMode::Overwrite).await,
             }
         };
         let pacer = Pacer { rate: rate.clone(), events: self.events.clone() };
@@ -252,11 +271,10 @@ impl FileUpload<'_> {
         upload: &str,
         etags: &BTreeMap<u32, String>,
     ) -> Result<AttemptOutcome, ObjstoreError> {
-        let target = &self.uploader.target;
         let op = S3Op::Complete { upload };
-        let retries = target.retries();
+        let retries = self.uploader.target.retries();
         for attempts in 1.. {
-            let failure = match target.complete_upload(&self.job.key, upload, etags).await {
+            let failure = match self.bucket.complete_upload(&self.job.key, upload, etags).await {
                 Ok(etag) => {
                     self.check_object().await?;
                     return Ok(AttemptOutcome::Completed(etag));
@@ -289,7 +307,7 @@ impl FileUpload<'_> {
 
     /// Checks that the object exists with the expected size.
     async fn check_object(&self) -> Result<(), ObjstoreError> {
-        if self.uploader.target.head(&self.job.key).await?.is_some_and(|it| it.length == self.job.length) {
+        if self.bucket.head(&self.job.key).await?.is_some_and(|it| it.length == self.job.length) {
             return Ok(());
         }
         let detail = "the uploaded object is missing or has the wrong size".to_owned();

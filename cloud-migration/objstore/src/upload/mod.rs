@@ -52,7 +52,6 @@ use crate::target::Target;
 use flotilla_env::RateLimiter;
 
 pub(crate) use body::{CHUNK_BYTES, PACER, Pacer};
-use checked_file::CheckedFile;
 use concurrency::ConcurrencyLimit;
 pub use events::{MultipartUpload, NoopUploadEvents, UploadEvents};
 pub(crate) use file_system::run_blocking;
@@ -135,6 +134,14 @@ pub struct UploadJob {
     pub resume: Option<ResumeState>,
 }
 
+/// An [`UploadJob`] whose local file is open, for [`Backend::put_file`](crate::Backend::put_file).
+pub struct OpenUpload<'a> {
+    uploader: &'a Uploader,
+    job: &'a UploadJob,
+    file: Arc<dyn LocalFile>,
+    events: Arc<dyn UploadEvents>,
+}
+
 /// The recorded state of an interrupted multipart upload.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ResumeState {
@@ -214,37 +221,18 @@ impl Uploader {
         events: Arc<dyn UploadEvents>,
         cancel: &'a CancellationToken,
     ) -> BoxFuture<'a, Result<UploadedObject, ObjstoreError>> {
+        let upload = async move {
+            let opened = self.files.open(&job.path);
+            let file = opened.map_err(|source| ObjstoreError::Local { path: job.path.clone(), source })?;
+            self.target.put_file(OpenUpload { uploader: self, job, file, events }).await
+        };
         Box::pin(async move {
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => Err(ObjstoreError::Cancelled),
-                done = Box::pin(self.send(job, events)) => done,
+                done = upload => done,
             }
         })
-    }
-
-    async fn send(
-        &self,
-        job: &UploadJob,
-        events: Arc<dyn UploadEvents>,
-    ) -> Result<UploadedObject, ObjstoreError> {
-        let part_bytes = self.part_bytes(job);
-        let opened = self.files.open(&job.path);
-        let file = opened.map_err(|source| ObjstoreError::Local { path: job.path.clone(), source })?;
-        if let Some(directory) = self.target.directory() {
-            return Box::pin(self.copy(directory, job, file, events)).await;
-        }
-        if let Some(etag) = self.existing_etag(job).await? {
-            return Ok(UploadedObject { etag, length: job.length, reused_bytes: job.length });
-        }
-        let file = CheckedFile::open(file, job, part_bytes).await?;
-        let upload = file_upload::FileUpload { uploader: self, job, file, part_bytes, events };
-        let (etag, reused_bytes) = if self.is_multipart(job) {
-            Box::pin(upload.put_multipart()).await?
-        } else {
-            (upload.put_single().await?, 0)
-        };
-        Ok(UploadedObject { etag, length: job.length, reused_bytes })
     }
 
     fn is_multipart(&self, job: &UploadJob) -> bool {

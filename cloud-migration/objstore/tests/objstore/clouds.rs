@@ -83,7 +83,7 @@ async fn gcs_client_works_with_the_in_memory_bucket() {
         .with("GOOGLE_ALLOW_HTTP", "true");
     let target = open_url("gs://bucket/p", &credentials);
     let key = "m3-a1/cancelled.kvd".to_owned();
-    let upload_id = target.create_upload(&key, 1).await.unwrap();
+    let upload_id = target.bucket().unwrap().create_upload(&key, 1).await.unwrap();
     let recorded = [ListedUpload { key, upload_id }];
     for _ in 0..2 {
         target.abort_uploads("m3-a1", &recorded).await.unwrap();

@@ -129,10 +129,10 @@ async fn upload_is_created_despite_a_busy_store_and_may_have_the_maximum_of_part
     let open = |at: &Location| Target::with_credentials(at, &Credentials::default(), fast_retries()).unwrap();
     location.external_id = open(&location).register().await.unwrap();
     let target = open(&location);
-    let upload = target.create_upload("large.kvd", 10_000).await.unwrap();
+    let upload = target.bucket().unwrap().create_upload("large.kvd", 10_000).await.unwrap();
     assert!(failed.load(Ordering::Relaxed));
     for part in [9985, 10_000] {
-        target.presign_part("large.kvd", &upload, part).await.unwrap();
+        target.bucket().unwrap().presign_part("large.kvd", &upload, part).await.unwrap();
     }
 }
 

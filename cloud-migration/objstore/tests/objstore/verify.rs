@@ -351,8 +351,8 @@ async fn gc_deletes_only_orphans() {
         small(key).await.unwrap();
     }
     upload_dump(&target).await;
-    target.create_upload("m1-a0/g1/s00001-0000.kvd", 3).await.unwrap();
-    target.create_upload("m9-a1/g1/s00001-0000.kvd", 3).await.unwrap();
+    target.bucket().unwrap().create_upload("m1-a0/g1/s00001-0000.kvd", 3).await.unwrap();
+    target.bucket().unwrap().create_upload("m9-a1/g1/s00001-0000.kvd", 3).await.unwrap();
     let active = BTreeSet::from(["m9-a1".to_owned()]);
     let orphans = target.find_orphans(&active).await.unwrap();
     let found: Vec<&str> = orphans.objects.iter().map(|object| &object.key[..]).collect();
@@ -379,14 +379,14 @@ async fn gc_spares_uploads_with_parts_under_manifest_keys() {
     upload_dump(&target).await;
     let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
     for key in [&key(0), "m1-a1/g1/left.kvd"] {
-        let upload = target.create_upload(key, 1).await.unwrap();
-        let url = target.presign_part(key, &upload, 1).await.unwrap();
+        let upload = target.bucket().unwrap().create_upload(key, 1).await.unwrap();
+        let url = target.bucket().unwrap().presign_part(key, &upload, 1).await.unwrap();
         let request = client.put(url).header("content-md5", "9Mk4XxkC9zNLALm07NFk3g==").body("part");
         request.send().await.unwrap().error_for_status().unwrap();
     }
-    target.create_upload(&key(1), 1).await.unwrap();
+    target.bucket().unwrap().create_upload(&key(1), 1).await.unwrap();
     assert_eq!(target.abort_empty_uploads("m1-a1").await.unwrap(), 1);
-    target.create_upload(&key(2), 1).await.unwrap();
+    target.bucket().unwrap().create_upload(&key(2), 1).await.unwrap();
     let orphans = target.find_orphans(&BTreeSet::new()).await.unwrap();
     assert_eq!((orphans.uploads.len(), orphans.skipped.len()), (2, 1), "{orphans:?}");
     target.delete_orphans(&orphans).await.unwrap();
@@ -417,7 +417,7 @@ async fn delete_objects_removes_only_its_own_manifest() {
 async fn sealed_dump_is_not_deleted() {
     let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Store, &fake.endpoint).await;
-    target.create_upload("m1-a1/g1/left.kvd", 1).await.unwrap();
+    target.bucket().unwrap().create_upload("m1-a1/g1/left.kvd", 1).await.unwrap();
     upload_dump(&target).await;
     assert_eq!(target.abort_uploads("m1-a1", &[]).await.unwrap(), 1);
     assert_eq!(target.delete_objects("m1-a1").await.unwrap(), 0);

@@ -14,7 +14,7 @@ async fn unrecorded_multipart_upload_is_aborted() {
     let key = first["files"][0]["key"].as_str().expect("a file").replacen("m1-", "m2-", 1);
     let target = fixture.store.objects("second");
     let create_orphan = async |_: &Value| {
-        target.create_upload(&key, 1).await.expect("the upload is created");
+        target.bucket().expect("a bucket").create_upload(&key, 1).await.expect("the upload is created");
         assert_eq!(target.list_uploads("m2-").await.expect("listing succeeds").len(), 1);
     };
     fixture.start_with_lock_held("second", create_orphan).await;
