@@ -1,4 +1,4 @@
-//! The BLAKE3 digest of a file.
+//! The BLAKE3 digest of a file, and the MD5 of an upload.
 
 use std::fmt;
 use std::str::FromStr;
@@ -49,6 +49,11 @@ impl<'de> Deserialize<'de> for Digest {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
     }
+}
+
+/// Computes the MD5 of `bytes`, with which an object store checks an upload.
+pub fn md5(bytes: &[u8]) -> [u8; 16] {
+    <md5::Md5 as md5::Digest>::digest(bytes).into()
 }
 
 /// Computes the [`Digest`] of a file incrementally.

@@ -26,9 +26,13 @@
 //!
 //! The crate works on the caller's [`std::io::Read`] and [`std::io::Write`]. `flotilla-objstore` transfers
 //! the files, and `flotilla-shardkv` interprets the rows.
+//!
+//! This crate is optimised, and most of its users are not. Generic code is compiled with its user, so work
+//! that is done for each row or byte must be behind a function without type parameters.
 
 mod block;
 mod chain;
+mod cipher;
 mod digest;
 mod error;
 mod footer;
@@ -48,7 +52,8 @@ mod writer;
 
 pub use block::Codec;
 pub use chain::{Base, CONTINUOUS_PREFIX, ChainError, IncrementObject, Point, ShardRows};
-pub use digest::{Digest, FileHasher};
+pub use cipher::{Cipher, CipherError};
+pub use digest::{Digest, FileHasher, md5};
 pub use error::{DumpError, FileSection};
 pub use footer::Footer;
 pub use header::{FORMAT, FileHeader, ShardMetadata};

@@ -31,8 +31,8 @@ pub struct Block {
 /// Each block is verified before it is returned, but a missing block or a truncation is detected only later.
 /// The file is known to be intact only when [`next_block`](Self::next_block) returns `None`, so the caller
 /// must be able to discard rows that it used before then.
-pub struct DumpReader<R> {
-    input: HashingReader<R>,
+pub struct DumpReader<'a> {
+    input: HashingReader<'a>,
     header: FileHeader,
     zstd: zstd::bulk::Decompressor<'static>,
     index: Vec<IndexEntry>,
@@ -43,14 +43,14 @@ pub struct DumpReader<R> {
     summary: Option<FileSummary>,
 }
 
-impl<R: Read> DumpReader<R> {
+impl<'a> DumpReader<'a> {
     /// Reads the file header from `input`. `name` identifies the file in errors.
     ///
     /// # Errors
     /// [`DumpError::Corrupt`] or [`DumpError::Truncated`] if `input` does not start with a valid header,
     /// [`DumpError::UnsupportedFormat`] if the format is too new, and [`DumpError::Io`] if reading fails.
-    pub fn new(input: R, name: impl Into<String>) -> Result<Self, DumpError> {
-        let mut input = HashingReader::new(input, name.into());
+    pub fn new(input: impl Read + 'a, name: impl Into<String>) -> Result<Self, DumpError> {
+        let mut input = HashingReader::new(Box::new(input), name.into());
         let header = read_header(&mut input)?;
         let zstd = zstd::bulk::Decompressor::new()
             .map_err(|source| DumpError::Io { file: input.name.clone(), source })?;
@@ -208,7 +208,7 @@ impl<R: Read> DumpReader<R> {
     }
 }
 
-fn read_header<R: Read>(input: &mut HashingReader<R>) -> Result<FileHeader, DumpError> {
+fn read_header(input: &mut HashingReader<'_>) -> Result<FileHeader, DumpError> {
     if input.read_array::<8>()? != MAGIC {
         return Err(input.corrupt("wrong magic bytes for a dump file"));
     }
@@ -235,8 +235,8 @@ struct FormatVersion {
 }
 
 /// Wraps the input to hash all bytes read and to track the location for error messages.
-struct HashingReader<R> {
-    input: R,
+struct HashingReader<'a> {
+    input: Box<dyn Read + 'a>,
     name: String,
     section: FileSection,
     /// The byte offset of the start of the current section.
@@ -246,8 +246,8 @@ struct HashingReader<R> {
     hasher: FileHasher,
 }
 
-impl<R: Read> HashingReader<R> {
-    fn new(input: R, name: String) -> Self {
+impl<'a> HashingReader<'a> {
+    fn new(input: Box<dyn Read + 'a>, name: String) -> Self {
         Self {
             input,
             name,

@@ -33,8 +33,9 @@ pub struct FileSummary {
 
 /// Writes one dump file. Until [`finish`](Self::finish) succeeds, the file is incomplete and readers reject
 /// it.
-pub struct DumpWriter<W> {
-    out: HashingWriter<W>,
+///
+/// A reference to it coerces to one to `DumpWriter<dyn Write>`, so a loop over rows need not be generic.
+pub struct DumpWriter<W: ?Sized> {
     header: FileHeader,
     compressor: BlockCompressor,
     block: Vec<u8>,
@@ -45,17 +46,18 @@ pub struct DumpWriter<W> {
     raw_bytes: u64,
     sums: Sums,
     index: Vec<IndexEntry>,
+    out: HashingWriter<W>,
 }
 
 /// Wraps the output to count and hash all bytes written.
-struct HashingWriter<W> {
-    out: W,
+struct HashingWriter<W: ?Sized> {
     name: String,
     length: u64,
     hasher: FileHasher,
+    out: W,
 }
 
-impl<W: Write> HashingWriter<W> {
+impl<W: Write + ?Sized> HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> Result<(), DumpError> {
         self.out.write_all(bytes).map_err(|source| self.io_error(source))?;
         self.hasher.update(bytes);
@@ -109,6 +111,44 @@ impl<W: Write> DumpWriter<W> {
         })
     }
 
+    /// Writes the last block, the index and the footer. Returns the output, which the caller must flush and
+    /// fsync, and the file's summary.
+    ///
+    /// # Errors
+    /// [`DumpError::Io`] if writing fails.
+    pub fn finish(mut self) -> Result<(W, FileSummary), DumpError> {
+        if self.block_rows > 0 {
+            self.close_block()?;
+        }
+        let index_offset = self.out.length;
+        self.out.write(&frame(Tag::Index, &index::encode(&self.index)))?;
+        let blocks = self.index.len() as u64;
+        let footer = Footer {
+            blocks,
+            index_offset,
+            raw_bytes: self.raw_bytes,
+            sums: self.sums,
+            smallest: self.smallest,
+            largest: self.last,
+            blake3: self.out.hasher.digest(),
+        };
+        let footer_offset = self.out.length;
+        let json = serde_json::to_vec(&footer).expect("a footer always serializes");
+        self.out.write(&frame(Tag::Footer, &json))?;
+        self.out.write(&encode_tail(footer_offset))?;
+        let HashingWriter { out, length, hasher, .. } = self.out;
+        let summary = FileSummary {
+            length,
+            blake3: hasher.digest(),
+            blocks,
+            raw_bytes: footer.raw_bytes,
+            sums: footer.sums,
+        };
+        Ok((out, summary))
+    }
+}
+
+impl<W: Write + ?Sized> DumpWriter<W> {
     /// Appends a row, and writes the current block if it is full.
     ///
     /// # Errors
@@ -175,42 +215,6 @@ impl<W: Write> DumpWriter<W> {
     /// Returns the uncompressed size of the rows pushed so far, for progress reporting and rate limiting.
     pub fn raw_bytes(&self) -> u64 {
         self.raw_bytes + self.block.len() as u64
-    }
-
-    /// Writes the last block, the index and the footer. Returns the output, which the caller must flush and
-    /// fsync, and the file's summary.
-    ///
-    /// # Errors
-    /// [`DumpError::Io`] if writing fails.
-    pub fn finish(mut self) -> Result<(W, FileSummary), DumpError> {
-        if self.block_rows > 0 {
-            self.close_block()?;
-        }
-        let index_offset = self.out.length;
-        self.out.write(&frame(Tag::Index, &index::encode(&self.index)))?;
-        let blocks = self.index.len() as u64;
-        let footer = Footer {
-            blocks,
-            index_offset,
-            raw_bytes: self.raw_bytes,
-            sums: self.sums,
-            smallest: self.smallest,
-            largest: self.last,
-            blake3: self.out.hasher.digest(),
-        };
-        let footer_offset = self.out.length;
-        let json = serde_json::to_vec(&footer).expect("a footer always serializes");
-        self.out.write(&frame(Tag::Footer, &json))?;
-        self.out.write(&encode_tail(footer_offset))?;
-        let HashingWriter { out, length, hasher, .. } = self.out;
-        let summary = FileSummary {
-            length,
-            blake3: hasher.digest(),
-            blocks,
-            raw_bytes: footer.raw_bytes,
-            sums: footer.sums,
-        };
-        Ok((out, summary))
     }
 }
 

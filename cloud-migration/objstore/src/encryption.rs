@@ -18,10 +18,8 @@
 use std::fmt;
 use std::io::{self, Cursor, Read, Write};
 
-use aead_stream::{NewStream, StreamBE32, StreamPrimitive};
-use aes_gcm_siv::{Aes256GcmSiv, KeyInit};
 use bytes::Bytes;
-use flotilla_dump::{FileHasher, FileSummary};
+use flotilla_dump::{Cipher, FileSummary};
 
 use crate::error::ObjstoreError;
 use crate::upload::run_blocking;
@@ -35,8 +33,8 @@ const KEY_ID_BYTES: usize = 8;
 const SALT_BYTES: usize = 24;
 const CHECKSUM_BYTES: usize = 8;
 pub(crate) const HEADER_BYTES: usize = MAGIC.len() + KEY_ID_BYTES + SALT_BYTES + CHECKSUM_BYTES;
-const CHUNK_BYTES: usize = 64 << 10;
-const TAG_BYTES: usize = 16;
+const CHUNK_BYTES: usize = Cipher::CHUNK_BYTES;
+const TAG_BYTES: usize = Cipher::TAG_BYTES;
 
 /// A 256-bit master key. `Debug` prints only its id.
 #[derive(Clone)]
@@ -50,6 +48,12 @@ impl BackupKey {
 
     fn id_bytes(&self) -> Vec<u8> {
         self.derive("flotilla backup 1 key id", &[])[..KEY_ID_BYTES].to_vec()
+    }
+
+    /// Returns the cipher of the object `name`, which begins with `header`.
+    fn cipher(&self, header: &[u8], name: &str) -> Box<Cipher> {
+        let file_name = name.rsplit('/').next().unwrap_or(name);
+        Cipher::new(self.derive("flotilla backup 1 object key", &[header, file_name.as_bytes()]), header)
     }
 
     /// Hashes `parts` with a key for `purpose`. Only the last part may vary in length.
@@ -185,54 +189,10 @@ async fn convert(
     converted.map(Bytes::from).map_err(|source| ObjstoreError::from_io(name, source))
 }
 
-/// The cipher of one object, with the length and the digest of the stored bytes so far.
-struct Cipher {
-    stream: StreamBE32<Aes256GcmSiv>,
-    position: u32,
-    length: u64,
-    hasher: FileHasher,
-}
-
-impl Cipher {
-    fn new(key: &BackupKey, header: &[u8], name: &str) -> Box<Self> {
-        let file_name = name.rsplit('/').next().unwrap_or(name);
-        let object_key = key.derive("flotilla backup 1 object key", &[header, file_name.as_bytes()]);
-        // The key belongs to this object alone, so the nonces need no prefix.
-        let stream = StreamBE32::from_aead(Aes256GcmSiv::new(&object_key.into()), &Default::default());
-        let mut cipher = Box::new(Self { stream, position: 0, length: 0, hasher: FileHasher::default() });
-        cipher.record(header);
-        cipher
-    }
-
-    fn record(&mut self, stored: &[u8]) {
-        self.length += stored.len() as u64;
-        self.hasher.update(stored);
-    }
-
-    fn encrypt(&mut self, chunk: &mut Vec<u8>) -> Result<(), aes_gcm_siv::Error> {
-        let is_last = chunk.len() < CHUNK_BYTES;
-        self.stream.encrypt_in_place(self.position, is_last, &[], chunk)?;
-        self.record(chunk);
-        self.advance()
-    }
-
-    fn decrypt(&mut self, chunk: &mut Vec<u8>) -> Result<(), aes_gcm_siv::Error> {
-        let is_last = chunk.len() < CHUNK_BYTES + TAG_BYTES;
-        self.record(chunk);
-        self.stream.decrypt_in_place(self.position, is_last, &[], chunk)?;
-        self.advance()
-    }
-
-    fn advance(&mut self) -> Result<(), aes_gcm_siv::Error> {
-        self.position = self.position.checked_add(1).ok_or(aes_gcm_siv::Error)?;
-        Ok(())
-    }
-}
-
 /// Replaces the length and the digest in `summary` with those of the stored bytes.
 fn stored_summary(cipher: Option<&Cipher>, summary: FileSummary) -> FileSummary {
     match cipher {
-        Some(cipher) => FileSummary { length: cipher.length, blake3: cipher.hasher.digest(), ..summary },
+        Some(cipher) => cipher.stored_summary(summary),
         None => summary,
     }
 }
@@ -256,7 +216,7 @@ impl<W: Write> EncryptingWriter<W> {
         let header = with_checksum(&[&MAGIC[..], &key.id_bytes()[..], &salt[..SALT_BYTES]].concat());
         out.write_all(&header)?;
         let chunk = Vec::with_capacity(CHUNK_BYTES + TAG_BYTES);
-        Ok(Self { out, cipher: Some(Cipher::new(key, &header, name)), chunk })
+        Ok(Self { out, cipher: Some(key.cipher(&header, name)), chunk })
     }
 
     /// Writes the last chunk. Returns the output, and `summary` with the stored length and digest.
@@ -321,7 +281,7 @@ impl<'a, R: Read> DecryptingReader<'a, R> {
             Some(_) if !is_intact(&header) => Err(not_authentic(name, 0)),
             Some(rest) => {
                 let key = keys.find(&hex::encode(&rest[..KEY_ID_BYTES]), name).map_err(io::Error::other)?;
-                Ok(Self { cipher: Some(Cipher::new(key, &header, name)), ..reader })
+                Ok(Self { cipher: Some(key.cipher(&header, name)), ..reader })
             }
         }
     }
@@ -342,7 +302,7 @@ impl<R: Read> Read for DecryptingReader<'_, R> {
         let mut chunk = std::mem::take(&mut self.pending).into_inner();
         chunk.clear();
         self.input.by_ref().take((CHUNK_BYTES + TAG_BYTES) as u64).read_to_end(&mut chunk)?;
-        let offset = cipher.length;
+        let offset = cipher.stored_length();
         cipher.decrypt(&mut chunk).map_err(|_| not_authentic(self.name, offset))?;
         self.has_ended = chunk.len() < CHUNK_BYTES;
         self.pending = Cursor::new(chunk);

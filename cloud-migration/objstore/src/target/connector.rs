@@ -11,7 +11,6 @@ use bytes::Bytes;
 use http::Method;
 use http::header::AUTHORIZATION;
 use http_body_util::BodyExt;
-use md5::{Digest, Md5};
 use object_store::ClientOptions;
 use object_store::aws::{AwsAuthorizer, AwsCredentialProvider};
 use object_store::azure::{AzureAuthorizer, AzureCredentialProvider};
@@ -96,7 +95,7 @@ impl Connector {
     ) -> Result<http::Request<Bytes>, RequestFailure> {
         let body = request.body().clone();
         let hashed = body.clone();
-        let md5 = run_blocking(move || BASE64_STANDARD.encode(Md5::digest(&hashed))).await;
+        let md5 = run_blocking(move || BASE64_STANDARD.encode(flotilla_dump::md5(&hashed))).await;
         let md5 = md5.ok_or_else(|| RequestFailure::no_response("the runtime is shutting down"))?;
         let mut request: HttpRequest = request.map(Into::into);
         request.headers_mut().insert("content-md5", md5.parse().expect("Base64 is a valid header value"));

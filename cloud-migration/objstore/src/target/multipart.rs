@@ -169,8 +169,12 @@ impl Bucket {
     /// Aborts a multipart upload and confirms that no parts remain.
     pub(super) async fn abort_multipart(&self, key: &str, upload: &str) -> Result<(), ObjstoreError> {
         let op = S3Op::Abort { upload };
-        let abort =
-            || async move { Ok(self.client.abort_multipart(&self.path(key)?, &url_field(upload)?).await?) };
+        let abort = || async move {
+            self.client
+                .abort_multipart(&self.path(key)?, &url_field(upload)?)
+                .await
+                .map_err(RequestFailure::from)
+        };
         for _ in 0..ABORT_ATTEMPTS_MAX {
             match self.http.options.retries.run(abort).await {
                 Ok(()) => {}

@@ -56,8 +56,8 @@ const FOLDERS: &str =
 const PURE: [&str; 6] = ["types", "messages", "shardkv", "shardctrler", "cloud-migration", "dump"];
 /// The deterministic libraries that pure crates may use. An `indexmap` iterates in insertion order,
 /// regardless of what `foldhash` returns.
-const PURE_MAY_USE: &str =
-    "prost bytes serde serde_json thiserror crc32c zstd blake3 xxhash-rust indexmap foldhash hex humantime";
+const PURE_MAY_USE: &str = "prost bytes serde serde_json thiserror crc32c zstd blake3 md-5 aes-gcm-siv aead-stream \
+                            xxhash-rust indexmap foldhash hex humantime";
 
 /// Libraries that only the named crates may use, so that replacing one changes little.
 const CONFINED: [(&str, &str); 7] = [
