@@ -10,7 +10,7 @@ use flotilla_env::Environment;
 use flotilla_env::memory::Share;
 use flotilla_env::net::Listener;
 use flotilla_env::pausable_process::Process;
-use flotilla_node_backup::Backups;
+use flotilla_node_backup::BackupContext;
 use flotilla_node_control::ControlPlane;
 use flotilla_node_data::NodeContext;
 use flotilla_node_data::controller::topology::check_cluster_version;
@@ -43,7 +43,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// A running node.
 pub struct Node {
     context: Arc<NodeContext>,
-    backups: Backups,
+    backups: BackupContext,
     control: ControlPlane,
     servers: Servers,
     local_addr: SocketAddr,
@@ -137,7 +137,7 @@ impl Node {
         };
 
         let context = NodeContext::new(identity, options, env, store, quota)?;
-        let backups = Backups::new(context.clone())?;
+        let backups = BackupContext::new(context.clone())?;
         let control = ControlPlane::new(context.clone(), &backups);
         let servers = Servers::new(context.clone(), &backups);
         // Serve first: the check for a copied data directory may call this node itself.

@@ -1,41 +1,48 @@
 //! Creates this crate's components, services and tasks.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use flotilla_node_data::error::NodeError;
 use flotilla_node_data::identity_check::Callers;
-use flotilla_node_data::{NodeContext, checked_service, limits};
+use flotilla_node_data::{NodeContext, checked_service};
 use flotilla_proto::freeze_v1::freeze_service_server::FreezeServiceServer;
 use flotilla_proto::migration_v1::migration_service_server::MigrationServiceServer;
 use flotilla_proto::restore_v1::restore_service_server::RestoreServiceServer;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
-use tokio::sync::Semaphore;
 use tonic::service::RoutesBuilder;
 
-use crate::archive::writer::IncrementWriter;
 use crate::cut::backlog;
-use crate::dumper::Dumper;
 use crate::freeze_service::FreezeHandler;
 use crate::job_client::JobClient;
 use crate::job_watch::watch_jobs;
 use crate::metrics::MigrationMetrics;
-use crate::owner::OwnerSupervisor;
-use crate::restore::{RestoreHandler, Restorer, follower};
-use crate::service::{MigrationHandler, PREFLIGHTS_MAX, WorkerStatusSource};
+use crate::restore::{RestoreHandler, follower};
+use crate::service::MigrationHandler;
 use crate::staging::StagingArea;
 use crate::worker::MigrationWorker;
-use crate::{cutover, rest, schedule};
+use crate::{cutover, owner, rest, schedule};
 
-/// The components for backups and restores on one node.
-pub struct Backups {
+/// The [`NodeContext`], to which it dereferences, and the components for backups and restores. Every service
+/// and task of this crate holds a clone.
+#[derive(Clone)]
+pub struct BackupContext {
     context: Arc<NodeContext>,
-    job_client: JobClient,
-    staging: StagingArea,
+    pub(crate) job_client: JobClient,
+    pub(crate) staging: StagingArea,
     /// The counters of this node's work.
     pub metrics: MigrationMetrics,
 }
 
-impl Backups {
+impl Deref for BackupContext {
+    type Target = NodeContext;
+
+    fn deref(&self) -> &NodeContext {
+        &self.context
+    }
+}
+
+impl BackupContext {
     /// Creates the components, and cleans up the staging directory.
     ///
     /// # Errors
@@ -55,23 +62,9 @@ impl Backups {
     /// Adds the gRPC services for migrations, freezes and restores.
     pub fn add_services(&self, routes: &mut RoutesBuilder) {
         let context = &self.context;
-        let migration = MigrationHandler {
-            env: context.env.clone(),
-            replicas: context.replicas.clone(),
-            topology: context.topology.clone(),
-            jobs: context.jobs.clone(),
-            job_client: self.job_client.clone(),
-            worker_status: WorkerStatusSource { context: context.clone(), metrics: self.metrics.clone() },
-            preflights: Semaphore::new(PREFLIGHTS_MAX),
-            increments: IncrementWriter::default(),
-        };
-        let freeze = FreezeHandler {
-            spawner: context.env.spawner.clone(),
-            replicas: context.replicas.clone(),
-            jobs: context.jobs.clone(),
-            faults: context.env.failpoints.clone(),
-        };
-        let restore = RestoreHandler::new(self.restorer());
+        let migration = MigrationHandler::new(self.clone());
+        let freeze = FreezeHandler { context: self.clone() };
+        let restore = RestoreHandler::new(self.clone());
         routes
             .add_service(context.check_identity(Callers::NotForeign, FreezeServiceServer::new(freeze)))
             .add_service(checked_service!(context, RestoreServiceServer::new(restore), MESSAGE_BYTES_MAX))
@@ -89,55 +82,13 @@ impl Backups {
 
     /// Starts the background tasks.
     pub fn start(&self) {
-        let context = &self.context;
-        let NodeContext { identity, env, store, jobs, topology, replicas, peers, .. } = &**context;
-        let client = &self.job_client;
-        let node = identity.node;
-        let address = identity.peer_address.clone();
-        let watcher = watch_jobs(jobs.clone(), replicas.clone(), topology.clone(), client.clone(), address);
-        context.spawn_essential("the cloud migration watcher", Box::pin(watcher));
-        let dumper = Dumper {
-            store: store.clone(),
-            replicas: replicas.clone(),
-            staging: self.staging.clone(),
-            metrics: self.metrics.clone(),
-        };
-        let worker = MigrationWorker::new(node, env.clone(), jobs.clone(), client.clone(), dumper);
-        context.spawn_essential("the cloud migration worker", Box::pin(Arc::new(worker).run(store.clone())));
-        let supervisor = Arc::new(OwnerSupervisor {
-            node,
-            env: env.clone(),
-            replicas: replicas.clone(),
-            topology: topology.clone(),
-            peers: peers.clone(),
-            job_client: client.clone(),
-            metrics: self.metrics.clone(),
-        });
-        let follower = follower::run(self.restorer(), store.clone());
-        context.spawn_essential("the restore of a continuous backup", Box::pin(follower));
-        let cutover = cutover::run(supervisor.clone(), store.clone());
-        context.spawn_essential("the cutover's fence", Box::pin(cutover));
-        let schedule = schedule::run(supervisor.clone(), store.clone());
-        context.spawn_essential("the backup schedule", Box::pin(schedule));
-        context.spawn_essential("the cloud migration owner", Box::pin(supervisor.run(store.clone())));
-        let backlog = backlog::run(context.clone(), client.clone());
-        context.spawn_essential("the check of the continuous backup's backlog", Box::pin(backlog));
-    }
-
-    /// Returns what a restore needs from this node.
-    pub fn restorer(&self) -> Restorer {
-        let context = &self.context;
-        Restorer {
-            controller: context.controller.clone(),
-            env: context.env.clone(),
-            replicas: context.replicas.clone(),
-            topology: context.topology.clone(),
-            peers: context.peers.clone(),
-            jobs: context.jobs.clone(),
-            job_client: self.job_client.clone(),
-            address: context.identity.peer_address.clone(),
-            bulk_bytes_min: context.options.settings.bulk_bytes_min,
-            files_max: limits::restore_files(&context.options.settings),
-        }
+        let spawn = |task, future| self.context.spawn_essential(task, future);
+        spawn("the cloud migration watcher", Box::pin(watch_jobs(self.clone())));
+        spawn("the cloud migration worker", Box::pin(MigrationWorker::new(self.clone()).run()));
+        spawn("the restore of a continuous backup", Box::pin(follower::run(self.clone())));
+        spawn("the cutover's fence", Box::pin(cutover::run(self.clone())));
+        spawn("the backup schedule", Box::pin(schedule::run(self.clone())));
+        spawn("the cloud migration owner", Box::pin(owner::supervise(self.clone())));
+        spawn("the check of the continuous backup's backlog", Box::pin(backlog::run(self.clone())));
     }
 }

@@ -3,12 +3,11 @@
 //!
 //! The archiver takes the last point, and `flotilla_admin::cutover` takes the steps that need both clusters.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::Kind;
 use flotilla_cloud_migration::{ChangeCutoverRequest, Command, Cutover, CutoverState};
-use flotilla_raft_store::{Group, Store};
+use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::GroupState;
 use flotilla_shardkv::api::freeze::SetFence;
@@ -18,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use super::freeze;
-use super::owner::OwnerSupervisor;
+use crate::BackupContext;
 
 /// How often the record is checked while no cutover is in progress.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,12 +28,12 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The delay after a group has not responded.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
-pub async fn run(node: Arc<OwnerSupervisor>, store: Arc<Store>) {
+/// Runs until the node stops.
+pub async fn run(context: BackupContext) {
     let mut seen_id = 0;
     let mut seen_at = Instant::now();
     loop {
-        let machine = node.replicas.controller().filter(Group::is_leader).map(|group| group.machine());
+        let machine = context.replicas.controller().filter(Group::is_leader).map(|group| group.machine());
         if let Some(machine) = machine
             && let Some(cutover) = &machine.backups().cutover
         {
@@ -44,19 +43,19 @@ pub async fn run(node: Arc<OwnerSupervisor>, store: Arc<Store>) {
             }
             if cutover.state() == CutoverState::Preparing && seen_at.elapsed() >= PREPARE_TIMEOUT {
                 // This may be applied after fencing has begun, so it must not claim that no fence is left.
-                report(&node, cutover.change_to(CutoverState::Cancelling)).await;
+                report(&context, cutover.change_to(CutoverState::Cancelling)).await;
             }
-            reconcile(&node, &machine, cutover).await;
+            reconcile(&context, &machine, cutover).await;
             if cutover.state().is_active() {
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
         }
-        sleep_until(store.aligned_deadline(IDLE_POLL_INTERVAL)).await;
+        sleep_until(context.store.aligned_deadline(IDLE_POLL_INTERVAL)).await;
     }
 }
 
-async fn reconcile(node: &OwnerSupervisor, machine: &ShardCtrler, cutover: &Cutover) {
+async fn reconcile(context: &BackupContext, machine: &ShardCtrler, cutover: &Cutover) {
     let needs_fence = cutover.state().needs_fence();
     let next = match cutover.state() {
         CutoverState::Fencing => CutoverState::Fenced,
@@ -65,7 +64,7 @@ async fn reconcile(node: &OwnerSupervisor, machine: &ShardCtrler, cutover: &Cuto
     };
     let fence =
         SetFence { cutover: cutover.id, lift: !needs_fence, config: machine.latest_config().num, now_ms: 0 };
-    let peers = node.peers.clone().for_small_calls();
+    let peers = context.peers.clone().for_small_calls();
     let mut calls = Vec::new();
     for group in &machine.registry().groups {
         if group.gid != 0 && group.state() != GroupState::TornDown {
@@ -77,14 +76,17 @@ async fn reconcile(node: &OwnerSupervisor, machine: &ShardCtrler, cutover: &Cuto
         warn!(%error, lift = fence.lift, "cannot change the fence of a group; will retry");
         sleep(RETRY_DELAY).await;
     } else {
-        report(node, cutover.change_to(next)).await;
+        report(context, cutover.change_to(next)).await;
     }
 }
 
 /// Proposes a change of the record. If that fails, the record makes the caller repeat its step.
-async fn report(node: &OwnerSupervisor, change: ChangeCutoverRequest) {
+async fn report(context: &BackupContext, change: ChangeCutoverRequest) {
     let state = change.state().name();
-    match node.job_client.propose(Command { id: 0, epoch: 0, kind: Some(Kind::ChangeCutover(change)) }).await
+    match context
+        .job_client
+        .propose(Command { id: 0, epoch: 0, kind: Some(Kind::ChangeCutover(change)) })
+        .await
     {
         Ok(_) => info!(state, "the cutover to the standby has advanced"),
         Err(error) => debug!(%error, state, "cannot advance the cutover"),

@@ -14,7 +14,6 @@ use flotilla_cloud_migration::job::{Job, JobFreeze};
 use flotilla_cloud_migration::limits::FILES_MAX;
 use flotilla_dump::{RowKind, RowRef};
 use flotilla_node_data::error::error_chain;
-use flotilla_node_data::replica::Replicas;
 use flotilla_objstore::{BackupKey, with_cpu_permit};
 use flotilla_raft_store::{ExportCheckpoint, Group, Role};
 use flotilla_shardkv::ShardKv;
@@ -27,8 +26,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::dump_file::DumpFileWriter;
-use super::metrics::MigrationMetrics;
-use super::staging::StagingArea;
+use crate::BackupContext;
 
 /// How long to wait for a lagging or reopening replica to apply the freeze.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -114,16 +112,8 @@ impl DumpError {
     }
 }
 
-/// Dumps the groups that have a replica on this node. Cheap to clone.
-#[derive(Clone)]
-pub struct Dumper {
-    pub store: Arc<flotilla_raft_store::Store>,
-    pub replicas: Replicas,
-    pub staging: StagingArea,
-    pub metrics: MigrationMetrics,
-}
-
-impl Dumper {
+/// The dumper: dumps the groups that have a replica on this node.
+impl BackupContext {
     /// Returns this node's checkpoint of group `gid` for the job, taking it on the first call. Waits up to
     /// [`CATCH_UP_TIMEOUT`] for a replica that lags or is being opened.
     ///
@@ -136,7 +126,7 @@ impl Dumper {
         job: &Job,
         gid: GroupId,
     ) -> Result<Arc<ExportCheckpoint<ShardKv>>, DumpError> {
-        let Self { replicas, staging, .. } = self;
+        let staging = &self.staging;
         let started = Instant::now();
         let _guard = staging.checkpoint_lock(job.dump_id(), gid).lock_owned().await;
         if let Some(checkpoint) = staging.checkpoint(job.dump_id(), gid) {
@@ -148,7 +138,7 @@ impl Dumper {
         let is_alive = |group: &Group<ShardKv>| group.watch().borrow().role != Role::Stopped;
         let checkpoint = loop {
             // Look the replica up on every poll: a stopped replica is reopened under a new handle.
-            match replicas.shard_group(gid).filter(is_alive) {
+            match self.replicas.shard_group(gid).filter(is_alive) {
                 Some(group) if group.machine().freeze_proof(freeze.id).is_some() => {
                     match group.export_checkpoint() {
                         Ok(checkpoint) => break checkpoint,

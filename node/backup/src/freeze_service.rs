@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use flotilla_env::Spawner;
-use flotilla_env::failpoints::Failpoints;
+use crate::BackupContext;
 use flotilla_node_data::code_probe;
-use flotilla_node_data::controller::job_cache::JobCache;
 use flotilla_node_data::kv::reply::{commit, invalid, read_refusal, wrong_leader};
-use flotilla_node_data::replica::Replicas;
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_server::FreezeService;
 use flotilla_proto::freeze_v1::{CutRequest, CutResponse, FreezeRequest, FreezeResponse, ThawRequest};
@@ -30,17 +27,14 @@ const INTENTS_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The server side of `FreezeService`.
 pub struct FreezeHandler {
-    pub faults: Failpoints,
-    pub replicas: Replicas,
-    pub jobs: JobCache,
-    pub spawner: Spawner,
+    pub context: BackupContext,
 }
 
 #[tonic::async_trait]
 impl FreezeService for FreezeHandler {
     async fn step(&self, request: Request<FreezeRequest>) -> Result<Response<FreezeResponse>, Status> {
         let FreezeRequest { gid, step } = request.into_inner();
-        let Some(group) = self.replicas.shard_group(GroupId(gid)) else {
+        let Some(group) = self.context.replicas.shard_group(GroupId(gid)) else {
             let message = "this node hosts no replica of the group: retry on another node";
             return Ok(Response::new(refusal_response(Reply::refused(Code::WrongLeader, message))));
         };
@@ -56,10 +50,12 @@ impl FreezeService for FreezeHandler {
     async fn cut(&self, request: Request<CutRequest>) -> Result<Response<CutResponse>, Status> {
         let CutRequest { gid, step } = request.into_inner();
         let gid = GroupId(gid);
-        let result = match (self.replicas.shard_group(gid), step) {
+        let result = match (self.context.replicas.shard_group(gid), step) {
             (_, None) => Err(invalid(gid, "the request has no step")),
             (None, _) => Err(wrong_leader(gid, None)),
-            (Some(group), Some(step)) => self.replicas.write_holds.step(&group, step, &self.spawner).await,
+            (Some(group), Some(step)) => {
+                self.context.replicas.write_holds.step(&group, step, &self.context.env.spawner).await
+            }
         };
         Ok(Response::new(match result {
             Ok(shards) => CutResponse { refusal: None, shards },
@@ -97,7 +93,7 @@ impl FreezeHandler {
             }
             Step::Verify(freeze) => (freeze, None),
         };
-        let id_max = self.jobs.current().last_id.saturating_add(FREEZE_ID_LEAD_MAX);
+        let id_max = self.context.jobs.current().last_id.saturating_add(FREEZE_ID_LEAD_MAX);
         if freeze > id_max.max(group.machine().last_freeze_id()) {
             let message = format!("the freeze id is {freeze}, the limit is {id_max}: use the migration's id");
             return Err(Reply::refused(Code::Invalid, message));
@@ -106,7 +102,7 @@ impl FreezeHandler {
             let is_freeze = matches!(kind, command::Kind::Freeze(_));
             commit(group, kind).await?;
             if is_freeze {
-                self.faults.hit(code_probe::GROUP_FROZEN);
+                self.context.env.failpoints.hit(code_probe::GROUP_FROZEN);
             }
         }
         wait_for_intents(group, freeze).await?;

@@ -6,17 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::BackupContext;
 use flotilla_cloud_migration::{Job, JobState};
+use flotilla_node_data::NodeContext;
 use flotilla_node_data::controller::job_cache::{JobCache, JobsSnapshot};
-use flotilla_node_data::controller::topology::Topology;
 use flotilla_node_data::controller::topology::update_interval;
-use flotilla_node_data::replica::Replicas;
 use flotilla_proto::migration_v1::{JobVersion, ListRequest, ListResponse};
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
 use tokio::time::{Instant, sleep_until, timeout_at};
-
-use super::job_client::JobClient;
 
 /// The minimum time between two polls of a remote controller replica.
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -41,24 +39,19 @@ fn poll_interval(cached: &JobsSnapshot) -> Duration {
 }
 
 /// Keeps `jobs` up to date until the node stops.
-pub async fn watch_jobs(
-    jobs: JobCache,
-    replicas: Replicas,
-    topology: Topology,
-    job_client: JobClient,
-    own_address: String,
-) {
+pub async fn watch_jobs(context: BackupContext) {
+    let NodeContext { jobs, replicas, topology, identity, .. } = &*context;
     let wait_ms = u64::try_from(LONG_POLL_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
     loop {
         match replicas.controller() {
-            Some(group) if group.leader().is_some() => watch_local_replica(&group, &jobs).await,
+            Some(group) if group.leader().is_some() => watch_local_replica(&group, jobs).await,
             _ => {
                 let polled_at = Instant::now();
                 let mut interval = REMOTE_POLL_INTERVAL;
                 let cached = jobs.current();
                 let known = cached.jobs.iter().map(|(id, job)| (*id, version(job))).collect();
                 let request = ListRequest { stale: true, after_revision: cached.revision, wait_ms, known };
-                if let Some(response) = job_client.list_stale(request, &own_address).await {
+                if let Some(response) = context.job_client.list_stale(request, &identity.peer_address).await {
                     jobs.update(response.revision, || snapshot_from_response(response, &cached));
                     interval = poll_interval(&jobs.current());
                 }

@@ -47,29 +47,29 @@
 //! `schedule` starts and deletes scheduled backups. `restore` loads a dump into an empty cluster.
 //! `archive` adds the points of a continuous backup between the scheduled ones.
 
-#![allow(missing_docs, clippy::missing_errors_doc, reason = "the node's tests still use these modules")]
-
-pub mod archive;
+mod archive;
 mod context;
-pub mod cut;
-pub mod cutover;
+mod cut;
+mod cutover;
 mod dump_file;
-pub mod dumper;
-pub mod freeze;
-pub mod freeze_service;
-pub mod job_client;
+mod dumper;
+mod freeze;
+mod freeze_service;
+mod job_client;
 mod job_watch;
-pub mod metrics;
-pub mod owner;
+mod metrics;
+mod owner;
 mod preflight;
-pub mod rest;
-pub mod restore;
-pub mod schedule;
-pub mod service;
+mod rest;
+mod restore;
+mod schedule;
+mod service;
 mod shared_directory;
-pub mod staging;
+mod staging;
 mod target;
 mod uploader;
-pub mod worker;
+mod worker;
 
-pub use context::Backups;
+pub use context::BackupContext;
+pub use metrics::{MigrationCounters, MigrationMetrics};
+pub use restore::{RestoreError, refill};

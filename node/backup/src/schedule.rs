@@ -4,31 +4,30 @@
 //! The controller's state machine makes every decision (`cloud-migration/job/src/apply/schedule.rs`). These
 //! loops only tell it the time and do the I/O, so a new leader simply continues.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{BackupDeleted, Kind, RunSchedule};
 use flotilla_cloud_migration::{BackupRecord, BackupSchedule, Backups, Command, Job, JobTarget};
 use flotilla_objstore::ObjstoreError;
-use flotilla_raft_store::{Group, Store};
+use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
-use super::owner::OwnerSupervisor;
 use super::{archive, preflight, target};
+use crate::BackupContext;
 
 /// How often the schedule is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay after a failure to delete a backup.
 const DELETE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
-pub async fn run(node: Arc<OwnerSupervisor>, store: Arc<Store>) {
+/// Runs until the node stops.
+pub async fn run(context: BackupContext) {
     tokio::join!(
-        Box::pin(start_backups(&node, &store)),
-        Box::pin(delete_backups(&node, &store)),
-        Box::pin(archive::run(&node, &store)),
+        Box::pin(start_backups(&context)),
+        Box::pin(delete_backups(&context)),
+        Box::pin(archive::run(&context)),
     );
 }
 
@@ -60,11 +59,11 @@ impl StartSpacing {
     }
 }
 
-async fn start_backups(node: &OwnerSupervisor, store: &Store) {
+async fn start_backups(context: &BackupContext) {
     let mut spacing = StartSpacing::default();
     loop {
-        sleep_until(store.aligned_deadline(POLL_INTERVAL)).await;
-        let Some(group) = node.replicas.controller() else { continue };
+        sleep_until(context.store.aligned_deadline(POLL_INTERVAL)).await;
+        let Some(group) = context.replicas.controller() else { continue };
         let backups = group.machine().backups().clone();
         // Followers watch too, so that the spacing holds across a leader change.
         let is_too_early = spacing.is_too_early(&backups);
@@ -77,12 +76,12 @@ async fn start_backups(node: &OwnerSupervisor, store: &Store) {
             // Without these checks, each attempt would freeze the healthy groups while another one is down.
             drop(group);
             let target = schedule.target.clone().unwrap_or_default();
-            preflight::check_cluster(&node.env, &node.topology, &node.job_client, &target).await
+            preflight::check_cluster(&context.env, &context.topology, &context.job_client, &target).await
         } else {
             continue;
         };
         let kind = Some(Kind::RunSchedule(RunSchedule { failed_check: failed_check.clone() }));
-        match (node.job_client.propose(Command { id: 0, epoch: 0, kind }).await, failed_check) {
+        match (context.job_client.propose(Command { id: 0, epoch: 0, kind }).await, failed_check) {
             (Ok(_), Some(failure)) => {
                 let code = failure.code;
                 let reason = failure.message;
@@ -107,20 +106,20 @@ fn is_idle(group: &Group<ShardCtrler>) -> bool {
         && machine.latest_restore().is_none_or(|restore| !restore.is_open())
 }
 
-async fn delete_backups(node: &OwnerSupervisor, store: &Store) {
+async fn delete_backups(context: &BackupContext) {
     loop {
-        sleep_until(store.aligned_deadline(POLL_INTERVAL)).await;
-        let Some(group) = node.replicas.controller().filter(Group::is_leader) else { continue };
+        sleep_until(context.store.aligned_deadline(POLL_INTERVAL)).await;
+        let Some(group) = context.replicas.controller().filter(Group::is_leader) else { continue };
         let backups = group.machine().backups().clone();
         let cluster = group.machine().registry().cluster.clone();
         // The deletion may be slow, and must not keep a replica that has stopped from closing.
         drop(group);
         let Some(expired) = backups.next_deletion() else { continue };
-        let result = delete_backup(node, &cluster, &backups, expired).await;
+        let result = delete_backup(context, &cluster, &backups, expired).await;
         let error = result.clone().err().unwrap_or_default();
         let is_withdrawal = expired.needs_withdrawal();
         let kind = Some(Kind::BackupDeleted(BackupDeleted { error, is_withdrawal }));
-        if let Err(error) = node.job_client.propose(Command { id: expired.job, epoch: 0, kind }).await {
+        if let Err(error) = context.job_client.propose(Command { id: expired.job, epoch: 0, kind }).await {
             debug!(url = expired.url, %error, "cannot record the deletion of a backup; will retry");
         }
         match result {
@@ -136,7 +135,7 @@ async fn delete_backups(node: &OwnerSupervisor, store: &Store) {
 
 /// Withdraws `expired` from its chain, or deletes its manifest and then its files. It is safe to repeat.
 async fn delete_backup(
-    node: &OwnerSupervisor,
+    context: &BackupContext,
     cluster: &str,
     backups: &Backups,
     expired: &BackupRecord,
@@ -144,7 +143,7 @@ async fn delete_backup(
     let base = backups.schedule.as_ref().and_then(|schedule| schedule.target.clone()).unwrap_or_default();
     let open = |record: &BackupRecord| {
         let target = Some(JobTarget { url: record.url.clone(), ..base.clone() });
-        target::open(&node.env, &Job { target, ..Job::default() })
+        target::open(&context.env, &Job { target, ..Job::default() })
     };
     let describe = |error: ObjstoreError| error.to_string();
     // Someone may have deleted the newest backup, or the target may be a mount that is missing on this node.
@@ -154,7 +153,7 @@ async fn delete_backup(
     }
     if expired.chain > 0 {
         let job = Job { target: Some(base.clone()), ..Job::default() };
-        let chains = target::open(&node.env, &job).map_err(describe)?;
+        let chains = target::open(&context.env, &job).map_err(describe)?;
         match Box::pin(chains.check_owner(cluster)).await {
             // The key of a chain may have been retired since continuous backup was turned off.
             Err(ObjstoreError::Key(_)) if backups.chain.is_none() => {}

@@ -9,11 +9,8 @@ use flotilla_cloud_migration::command::{Create, Empty, Forget, Kind, SetSchedule
 use flotilla_cloud_migration::{
     BackupSchedule, ChangeCutoverRequest, Command, CutoverState, Job, JobOptions, JobTarget,
 };
-use flotilla_env::Environment;
-use flotilla_node_data::NodeContext;
-use flotilla_node_data::controller::job_cache::{JobCache, JobsSnapshot};
-use flotilla_node_data::controller::topology::Topology;
-use flotilla_node_data::replica::{HostedReplica, Replicas};
+use flotilla_node_data::controller::job_cache::JobsSnapshot;
+use flotilla_node_data::replica::HostedReplica;
 use flotilla_node_data::status::redact;
 use flotilla_proto::migration_v1::migration_service_server::MigrationService;
 use flotilla_proto::migration_v1::{
@@ -36,9 +33,9 @@ use tonic::{Request, Response, Status};
 
 use super::archive::{self, writer::IncrementWriter};
 use super::job_client::JobClient;
-use super::metrics::MigrationMetrics;
 use super::target::record_key;
 use super::{dumper, preflight};
+use crate::BackupContext;
 
 /// The maximum number of files in one page of the `Files` RPC.
 const PAGE_FILES_MAX: u32 = 1000;
@@ -50,7 +47,7 @@ const LONG_POLL_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
 /// The maximum number of concurrent preflight checks. Any client can request one, and each opens its own
 /// object store client.
-pub const PREFLIGHTS_MAX: usize = 64;
+const PREFLIGHTS_MAX: usize = 64;
 
 /// How recent a read of the controller must be.
 #[derive(Clone, Copy)]
@@ -68,25 +65,18 @@ impl Consistency {
 
 /// The server side of `MigrationService`.
 pub struct MigrationHandler {
-    pub env: Environment,
-    pub replicas: Replicas,
-    pub topology: Topology,
-    pub jobs: JobCache,
-    pub job_client: JobClient,
-    pub worker_status: WorkerStatusSource,
-    /// Starts with [`PREFLIGHTS_MAX`] permits.
-    pub preflights: Semaphore,
-    pub increments: IncrementWriter,
+    context: BackupContext,
+    preflights: Semaphore,
+    increments: IncrementWriter,
 }
 
-/// Serves the `GetWorkerStatus` RPC: the progress of this node's worker, and the groups that it could dump.
-pub struct WorkerStatusSource {
-    pub context: std::sync::Arc<NodeContext>,
-    pub metrics: MigrationMetrics,
-}
+impl MigrationHandler {
+    pub fn new(context: BackupContext) -> Self {
+        Self { context, preflights: Semaphore::new(PREFLIGHTS_MAX), increments: IncrementWriter::default() }
+    }
 
-impl WorkerStatusSource {
-    fn get(&self) -> GetWorkerStatusResponse {
+    /// Returns the progress of this node's worker, and the groups that it could dump.
+    fn worker_status(&self) -> GetWorkerStatusResponse {
         let status = self.context.status(None);
         let groups = status
             .replicas
@@ -105,15 +95,13 @@ impl WorkerStatusSource {
                 .space()
                 .refresh()
                 .map_or(u64::MAX, |space| space.headroom_bytes()),
-            ..self.metrics.worker_status(status.node)
+            ..self.context.metrics.worker_status(status.node)
         }
     }
-}
 
-impl MigrationHandler {
     /// Flushes the memtables of this node's replicas, so that less is left to flush while they are frozen.
     async fn flush(&self) {
-        for (_, hosted) in self.replicas.all() {
+        for (_, hosted) in self.context.replicas.all() {
             if let HostedReplica::Shards(group) = hosted {
                 dumper::run_blocking(move || group.flush()).await;
             }
@@ -132,7 +120,14 @@ impl MigrationHandler {
             );
             Status::resource_exhausted(message)
         })?;
-        Ok(preflight::run(&self.env, &self.topology, &self.job_client, target, options).await)
+        Ok(preflight::run(
+            &self.context.env,
+            &self.context.topology,
+            &self.context.job_client,
+            target,
+            options,
+        )
+        .await)
     }
 
     /// Returns why `schedule` is invalid, if it is.
@@ -144,14 +139,15 @@ impl MigrationHandler {
             return None;
         }
         let _permit = self.preflights.try_acquire().ok()?;
-        archive::refuse_target(&self.env, &self.topology.current().registry.cluster, schedule).await
+        archive::refuse_target(&self.context.env, &self.context.topology.current().registry.cluster, schedule)
+            .await
     }
 
     fn leader_hint(&self) -> LeaderHint {
-        let peer = self.replicas.controller().and_then(|group| group.leader()).map(|(_, peer)| peer);
+        let peer = self.context.replicas.controller().and_then(|group| group.leader()).map(|(_, peer)| peer);
         let node = peer.map_or(0, |peer| peer.node.get());
-        let no_quorum = self.replicas.controller_no_quorum();
-        LeaderHint { node, address: self.topology.hint_address(node), no_quorum }
+        let no_quorum = self.context.replicas.controller_no_quorum();
+        LeaderHint { node, address: self.context.topology.hint_address(node), no_quorum }
     }
 
     fn redirect_response(&self) -> ChangeResponse {
@@ -161,7 +157,7 @@ impl MigrationHandler {
 
     /// Proposes a command to the controller's Raft log. Returns a redirect if this node is not the leader.
     async fn propose_command(&self, request_id: u64, command: Command) -> Result<ChangeResponse, Status> {
-        let Some(group) = self.replicas.controller() else { return Ok(self.redirect_response()) };
+        let Some(group) = self.context.replicas.controller() else { return Ok(self.redirect_response()) };
         let now_ms = group.command_timestamp().await;
         let kind = Some(api::command::Kind::Migration(command));
         match group.propose(api::Command { request_id, now_ms, kind }).await {
@@ -180,7 +176,7 @@ impl MigrationHandler {
     /// Reads from the local controller replica. Returns `None` if the caller must be redirected to the
     /// leader.
     async fn read(&self, query: Query, consistency: Consistency) -> Result<Option<QueryResult>, Status> {
-        let Some(group) = self.replicas.controller() else { return Ok(None) };
+        let Some(group) = self.context.replicas.controller() else { return Ok(None) };
         let result = match consistency {
             Consistency::Stale => group.read_local(query),
             Consistency::Linearizable => group.read(query).await,
@@ -189,7 +185,7 @@ impl MigrationHandler {
             Ok(result) => Ok(Some(result)),
             Err(ReadError::NotLeader { .. } | ReadError::Stopped) => Ok(None),
             // The redirect names the missing nodes.
-            Err(ReadError::NoQuorum) if !self.replicas.controller_no_quorum().is_empty() => Ok(None),
+            Err(ReadError::NoQuorum) if !self.context.replicas.controller_no_quorum().is_empty() => Ok(None),
             Err(error @ ReadError::Overloaded { .. }) => Err(Status::resource_exhausted(error.to_string())),
             Err(error) => Err(Status::unavailable(error.to_string())),
         }
@@ -206,8 +202,8 @@ impl MigrationHandler {
 
     /// Waits up to `wait` for a revision newer than `after`. Returns early if the node shuts down.
     async fn wait_for_revision(&self, after: u64, wait: Duration) {
-        let mut jobs_rx = self.jobs.watch();
-        let stop = self.replicas.shutdown_token().clone();
+        let mut jobs_rx = self.context.jobs.watch();
+        let stop = self.context.replicas.shutdown_token().clone();
         tokio::select! {
             () = stop.cancelled() => {}
             _ = timeout(wait, jobs_rx.wait_for(|cached| cached.revision > after)) => {}
@@ -215,7 +211,7 @@ impl MigrationHandler {
     }
 
     fn is_leader(&self) -> bool {
-        self.replicas.controller().is_some_and(|group| group.is_leader())
+        self.context.replicas.controller().is_some_and(|group| group.is_leader())
     }
 }
 
@@ -276,7 +272,7 @@ impl MigrationService for MigrationHandler {
             return Ok(Response::new(PreflightResponse { leader: redirect, ..PreflightResponse::default() }));
         }
         let PreflightRequest { mut target, options } = request.into_inner();
-        record_key(&self.env, target.as_mut());
+        record_key(&self.context.env, target.as_mut());
         self.run_preflight(target, options).await.map(Response::new)
     }
 
@@ -286,7 +282,7 @@ impl MigrationService for MigrationHandler {
         if !self.is_leader() {
             return Ok(Response::new(self.redirect_response()));
         }
-        record_key(&self.env, target.as_mut());
+        record_key(&self.context.env, target.as_mut());
         // Skip the preflight checks while a migration is active: the controller's response about that
         // migration takes precedence over any problem with the target.
         let active = self
@@ -341,7 +337,7 @@ impl MigrationService for MigrationHandler {
         };
         let job = find_job(&cached, id);
         let workers = match &job {
-            Some(job) => worker_statuses(quota, self.job_client.clone(), job.clone()).await,
+            Some(job) => worker_statuses(quota, self.context.job_client.clone(), job.clone()).await,
             None => Vec::new(),
         };
         Ok(Response::new(GetResponse { leader: None, job, workers }))
@@ -353,7 +349,7 @@ impl MigrationService for MigrationHandler {
             self.wait_for_revision(after_revision, Duration::from_millis(wait_ms).min(LONG_POLL_TIMEOUT_MAX))
                 .await;
         }
-        let machine = self.replicas.controller().map(|group| group.machine());
+        let machine = self.context.replicas.controller().map(|group| group.machine());
         if stale && let Some(machine) = machine {
             // Take the revision and the jobs from the same version of the state machine.
             let is_known = |job: &&Job| known.get(&job.id) == Some(&crate::job_watch::version(job));
@@ -378,17 +374,17 @@ impl MigrationService for MigrationHandler {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let jobs_rx = self.jobs.watch();
+        let jobs_rx = self.context.jobs.watch();
         let requested_id = request.get_ref().id;
         let id = if requested_id > 0 {
             requested_id
         } else {
             find_job(&jobs_rx.borrow(), 0).map_or(0, |job| job.id)
         };
-        let job_client = self.job_client.clone();
-        let stop = self.replicas.shutdown_token().clone();
+        let job_client = self.context.job_client.clone();
+        let stop = self.context.replicas.shutdown_token().clone();
         let quota = ClientQuota::of(&request)?;
-        let spawner = self.env.spawner.clone();
+        let spawner = self.context.env.spawner.clone();
         let updates = stream::unfold((jobs_rx, true), move |(mut jobs_rx, first)| {
             let job_client = job_client.clone();
             let stop = stop.clone();
@@ -440,7 +436,7 @@ impl MigrationService for MigrationHandler {
         request: Request<SetScheduleRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let SetScheduleRequest { request_id, mut schedule } = request.into_inner();
-        record_key(&self.env, schedule.as_mut().and_then(|schedule| schedule.target.as_mut()));
+        record_key(&self.context.env, schedule.as_mut().and_then(|schedule| schedule.target.as_mut()));
         match &schedule {
             Some(schedule) => audit_target(schedule.target.as_ref()),
             None => audit::detail(format_args!("remove the schedule")),
@@ -463,7 +459,7 @@ impl MigrationService for MigrationHandler {
     ) -> Result<Response<GetBackupsResponse>, Status> {
         // The state machine is at least as recent as the read that comes first.
         let is_readable = self.read_jobs(Consistency::stale_if(request.get_ref().stale)).await?.is_some();
-        let Some(group) = self.replicas.controller().filter(|_| is_readable) else {
+        let Some(group) = self.context.replicas.controller().filter(|_| is_readable) else {
             let redirect = Some(self.leader_hint());
             return Ok(Response::new(GetBackupsResponse { leader: redirect, ..Default::default() }));
         };
@@ -472,7 +468,7 @@ impl MigrationService for MigrationHandler {
         Ok(Response::new(GetBackupsResponse {
             leader: None,
             backups: Some((**machine.backups()).clone()),
-            now_ms: self.env.clock.now_ms(),
+            now_ms: self.context.env.clock.now_ms(),
             job: machine.migrations().values().rfind(is_in_progress).cloned(),
             restore: machine.latest_restore().map(|record| (**record).clone()),
         }))
@@ -508,7 +504,7 @@ impl MigrationService for MigrationHandler {
         &self,
         request: Request<CheckDirectoryRequest>,
     ) -> Result<Response<CheckDirectoryResponse>, Status> {
-        let checked = super::shared_directory::check_on_this_node(&self.env, request.get_ref()).await;
+        let checked = super::shared_directory::check_on_this_node(&self.context.env, request.get_ref()).await;
         Ok(Response::new(CheckDirectoryResponse { failure: checked.err() }))
     }
 
@@ -516,7 +512,10 @@ impl MigrationService for MigrationHandler {
         &self,
         request: Request<WriteIncrementRequest>,
     ) -> Result<Response<WriteIncrementResponse>, Status> {
-        self.increments.write(&self.env, &self.replicas, request.into_inner()).await.map(Response::new)
+        self.increments
+            .write(&self.context.env, &self.context.replicas, request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn get_worker_status(
@@ -529,7 +528,7 @@ impl MigrationService for MigrationHandler {
             self.flush().await;
         }
         let _permit = quota.permit(Work::Report).await;
-        Ok(Response::new(self.worker_status.get()))
+        Ok(Response::new(self.worker_status()))
     }
 }
 

@@ -11,8 +11,7 @@ use async_trait::async_trait;
 use flotilla_cloud_migration::command::{FileDone, Kind, PartsDone, UploadCreated};
 use flotilla_cloud_migration::{Command, DumpFile, Job, UploadedPart, limits};
 use flotilla_dump::Digest;
-use flotilla_env::Environment;
-use flotilla_env::failpoints::{Failpoints, failpoint};
+use flotilla_env::failpoints::failpoint;
 use flotilla_node_data::code_probe;
 use flotilla_objstore::{
     FailureClass, MultipartUpload, ObjstoreError, ResumeState, Target, UploadEvents, UploadJob, UploadLimits,
@@ -25,8 +24,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::job_client::{JobClient, JobRpcError};
 use super::metrics::MigrationMetrics;
-use super::staging::StagingArea;
 use super::target;
+use crate::BackupContext;
 
 /// How often finished parts are recorded in the job, as one batch.
 const RECORD_INTERVAL: Duration = Duration::from_millis(250);
@@ -54,10 +53,7 @@ pub enum UploadError {
 /// Uploads the files of one migration from this node. Clones share its concurrency and rate limits.
 #[derive(Clone)]
 pub struct FileUploader {
-    faults: Failpoints,
-    staging: StagingArea,
-    metrics: MigrationMetrics,
-    job_client: JobClient,
+    context: BackupContext,
     uploader: Uploader,
     /// Limits the files that are being read or sent. A file releases its permit before its completion is
     /// recorded in the job, so that uploads do not stall while the controller fsyncs its log.
@@ -69,14 +65,8 @@ impl FileUploader {
     ///
     /// # Errors
     /// Fails like [`target::open`], or if this node's encryption keys do not fit the job.
-    pub fn open(
-        env: &Environment,
-        job_client: &JobClient,
-        staging: &StagingArea,
-        metrics: &MigrationMetrics,
-        job: &Job,
-    ) -> Result<Self, ObjstoreError> {
-        let target: Target = target::open(env, job)?;
+    pub fn open(context: &BackupContext, job: &Job) -> Result<Self, ObjstoreError> {
+        let target: Target = target::open(&context.env, job)?;
         // A node that has a key uploads no plaintext, even if the node that created the job had none.
         target.keys().write_key()?;
         let options = job.options.unwrap_or_default().with_defaults();
@@ -85,21 +75,14 @@ impl FileUploader {
             part_bytes: options.part_bytes,
             parallel_parts: options.parallel_parts as usize,
             bytes_per_second: options.upload_bytes_per_second,
-            memory_bytes: (env.memory.limit_bytes() / MEMORY_DIVISOR) as u64,
+            memory_bytes: (context.env.memory.limit_bytes() / MEMORY_DIVISOR) as u64,
             ..UploadLimits::default()
         };
-        let files = Arc::new(staging.clone());
+        let files = Arc::new(context.staging.clone());
         // Allow twice the upload concurrency, so that the next files are read while others are sent.
         let permits = Arc::new(Semaphore::new(2 * limits.parallel_parts.max(1)));
         let uploader = Uploader::new(target, limits).with_files(files);
-        Ok(Self {
-            faults: env.failpoints.clone(),
-            staging: staging.clone(),
-            metrics: metrics.clone(),
-            job_client: job_client.clone(),
-            uploader,
-            permits,
-        })
+        Ok(Self { context: context.clone(), uploader, permits })
     }
 
     /// Uploads one file, resuming its multipart upload if the job has one. Commands are fenced by
@@ -121,25 +104,25 @@ impl FileUploader {
             meta.blake3.as_ref().try_into().map_err(|_| UploadError::NotDumped(file.index))?;
         let upload_job = UploadJob {
             key: file.key.clone(),
-            path: self.staging.path(job.dump_id(), file.index),
+            path: self.context.staging.path(job.dump_id(), file.index),
             length: meta.length,
             blake3: Digest(blake3),
             resume: self.resume_state(job, file).await?,
         };
         if upload_job.resume.is_some() {
-            self.metrics.inc_resumes();
-            self.faults.hit(code_probe::UPLOAD_RESUMED);
+            self.context.metrics.inc_resumes();
+            self.context.env.failpoints.hit(code_probe::UPLOAD_RESUMED);
         }
         let recorder = Arc::new(UploadRecorder {
-            job_client: self.job_client.clone(),
-            metrics: self.metrics.clone(),
+            job_client: self.context.job_client.clone(),
+            metrics: self.context.metrics.clone(),
             id: job.id,
             file: file.index,
             assignment,
             upload_id: Mutex::new(file.upload.as_ref().map(|upload| upload.id.clone()).unwrap_or_default()),
             pending_parts: Mutex::default(),
         });
-        let uploader = match self.faults.fires(failpoint::TINY_PARTS) {
+        let uploader = match self.context.env.failpoints.fires(failpoint::TINY_PARTS) {
             true => self.uploader.with_parts(meta.length.div_ceil(TINY_PARTS_MAX).max(1), 1),
             false => self.uploader.clone(),
         };
@@ -159,7 +142,7 @@ impl FileUploader {
 
     async fn resume_state(&self, job: &Job, file: &DumpFile) -> Result<Option<ResumeState>, JobRpcError> {
         let Some(upload) = &file.upload else { return Ok(None) };
-        let parts = self.job_client.parts(job.id, file.index).await?;
+        let parts = self.context.job_client.parts(job.id, file.index).await?;
         let parts: BTreeMap<u32, String> = parts.into_iter().map(|part| (part.number, part.etag)).collect();
         Ok(Some(ResumeState { upload_id: upload.id.clone(), part_bytes: upload.part_bytes, parts }))
     }

@@ -11,12 +11,10 @@ use flotilla_cloud_migration::command::{CompensationDone, FileDumped, FilesPlann
 use flotilla_cloud_migration::{
     Command, CompensationKind, DumpFile, FileStage, FreezeUntil, Job, JobFailure, JobState, limits, tasks,
 };
-use flotilla_env::Environment;
-use flotilla_node_data::controller::job_cache::{JobCache, JobsSnapshot};
+use flotilla_node_data::controller::job_cache::JobsSnapshot;
 use flotilla_objstore::ObjstoreError;
 use flotilla_proto::migration_v1::ChangeCode;
-use flotilla_raft_store::Store;
-use flotilla_types::{GroupId, NodeId};
+use flotilla_types::GroupId;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
@@ -24,10 +22,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info, info_span, warn};
 
-use super::dumper::{self, DumpError, Dumper};
-use super::job_client::{JobClient, JobRpcError};
+use super::dumper::{self, DumpError};
+use super::job_client::JobRpcError;
 use super::target;
 use super::uploader::{FileUploader, UploadError};
+use crate::BackupContext;
 
 /// How often the worker rechecks the jobs while they do not change.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,29 +44,23 @@ type AssignmentKey = (u64, u64, u32);
 
 /// The worker of one node.
 pub struct MigrationWorker {
-    node: u64,
-    env: Environment,
-    jobs: JobCache,
-    job_client: JobClient,
-    dumper: Dumper,
+    context: BackupContext,
     /// The uploader of the newest migration. All groups share it, so that its limits apply per node.
     uploader: Mutex<Option<(u64, FileUploader)>>,
 }
 
 impl MigrationWorker {
-    pub fn new(
-        node: NodeId,
-        env: Environment,
-        jobs: JobCache,
-        job_client: JobClient,
-        dumper: Dumper,
-    ) -> Self {
-        Self { node: node.get(), env, jobs, job_client, dumper, uploader: Mutex::default() }
+    pub fn new(context: BackupContext) -> Arc<Self> {
+        Arc::new(Self { context, uploader: Mutex::default() })
     }
 
-    /// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
-    pub async fn run(self: Arc<Self>, store: Arc<Store>) {
-        let mut jobs_rx = self.jobs.watch();
+    fn node(&self) -> u64 {
+        self.context.identity.node.get()
+    }
+
+    /// Runs until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let mut jobs_rx = self.context.jobs.watch();
         let mut running: BTreeMap<AssignmentKey, CancellationToken> = BTreeMap::new();
         let mut checkpointed = BTreeSet::new();
         loop {
@@ -77,7 +70,7 @@ impl MigrationWorker {
                 self.sync_assignments(&current, &mut running);
                 self.clean_up(&current).await;
             }
-            let next_poll = store.aligned_deadline(POLL_INTERVAL);
+            let next_poll = self.context.store.aligned_deadline(POLL_INTERVAL);
             if matches!(timeout_at(next_poll, jobs_rx.changed()).await, Ok(Err(_))) {
                 return;
             }
@@ -87,7 +80,7 @@ impl MigrationWorker {
     /// Takes a checkpoint of every frozen group with a local replica, for jobs that thaw before the files are
     /// dumped ([`FreezeUntil::Pinned`]). Any replica can then take over if the assigned node fails.
     fn checkpoint_frozen_groups(&self, cached: &JobsSnapshot, checkpointed: &mut BTreeSet<(u64, u64)>) {
-        let node = self.node;
+        let node = self.node();
         checkpointed.retain(|(id, _)| !cached.can_discard(*id));
         for job in cached.jobs.values().filter(|job| needs_early_checkpoint(job)) {
             let hosted = job.groups.iter().filter(|group| group.is_frozen() && group.nodes.contains(&node));
@@ -95,10 +88,10 @@ impl MigrationWorker {
                 if !checkpointed.insert((job.id, gid)) {
                     continue;
                 }
-                let dumper = self.dumper.clone();
+                let context = self.context.clone();
                 let job = job.clone();
-                self.env.spawner.spawn(async move {
-                    if let Err(error) = dumper.get_or_create_checkpoint(&job, GroupId(gid)).await {
+                self.context.env.spawner.spawn(async move {
+                    if let Err(error) = context.get_or_create_checkpoint(&job, GroupId(gid)).await {
                         info!(
                             migration = job.id,
                             gid,
@@ -118,7 +111,7 @@ impl MigrationWorker {
         cached: &JobsSnapshot,
         running: &mut BTreeMap<AssignmentKey, CancellationToken>,
     ) {
-        let node = self.node;
+        let node = self.node();
         let assigned = cached.jobs.values().flat_map(|job| {
             tasks::assigned_groups(job, node).map(|group| (job.id, group.gid, group.assignment))
         });
@@ -134,18 +127,22 @@ impl MigrationWorker {
             if running.contains_key(&key) {
                 continue;
             }
-            let stop = self.env.spawner.token().child_token();
+            let stop = self.context.env.spawner.token().child_token();
             running.insert(key, stop.clone());
             let assignment = Assignment { worker: self.clone(), key, stop, target_health: Mutex::default() };
             let (migration, gid, _) = key;
-            self.env.spawner.spawn(assignment.run().instrument(info_span!("migration", migration, gid)));
+            self.context.env.spawner.spawn(assignment.run().instrument(info_span!(
+                "migration",
+                migration,
+                gid
+            )));
         }
     }
 
     /// Removes the local files and checkpoints of finished migrations, and records that in their jobs.
     async fn clean_up(&self, cached: &JobsSnapshot) {
-        let node = self.node;
-        let staging = &self.dumper.staging;
+        let node = self.node();
+        let staging = &self.context.staging;
         let pending_cleanup =
             cached.jobs.values().filter(|job| job.has_compensation(CompensationKind::CleanNode, node));
         pending_cleanup
@@ -175,7 +172,7 @@ impl MigrationWorker {
                 thaw_unconfirmed: false,
             };
             let command = Command { id: job.id, epoch: 0, kind: Some(Kind::CompensationDone(done)) };
-            if let Err(error) = self.job_client.propose(command).await {
+            if let Err(error) = self.context.job_client.propose(command).await {
                 tracing::debug!(
                     migration = job.id,
                     %error,
@@ -190,8 +187,7 @@ impl MigrationWorker {
         if let Some((_, uploader)) = current.as_ref().filter(|(id, _)| *id == job.id) {
             return Ok(uploader.clone());
         }
-        let Dumper { staging, metrics, .. } = &self.dumper;
-        let uploader = FileUploader::open(&self.env, &self.job_client, staging, metrics, job)?;
+        let uploader = FileUploader::open(&self.context, job)?;
         *current = Some((job.id, uploader.clone()));
         Ok(uploader)
     }
@@ -294,7 +290,7 @@ impl Assignment {
                         reason,
                         "worker step did not complete; will retry"
                     );
-                    self.worker.dumper.metrics.set_last_error(&reason);
+                    self.worker.context.metrics.set_last_error(&reason);
                     sleep(RETRY_DELAY).await;
                 }
                 Err(WorkerError::Permanent(failure)) => {
@@ -319,7 +315,7 @@ impl Assignment {
         if matches!(error, DumpError::Cancelled) {
             return WorkerError::Cancelled;
         }
-        let node = self.worker.node;
+        let node = self.worker.node();
         let code = error.code().to_owned();
         let message = format!("node {node}: {error}");
         WorkerError::Permanent(JobFailure {
@@ -333,13 +329,13 @@ impl Assignment {
     async fn propose(&self, kind: Kind) -> Result<(), JobRpcError> {
         let (id, _, assignment) = self.key;
         let command = Command { id, epoch: assignment.into(), kind: Some(kind) };
-        self.worker.job_client.propose(command).await.map(drop)
+        self.worker.context.job_client.propose(command).await.map(drop)
     }
 
     /// Does the work that the job's current state allows, then waits briefly for the job to change.
     async fn step(&self) -> Result<(), WorkerError> {
         let (id, gid, _) = self.key;
-        let mut jobs_rx = self.worker.jobs.watch();
+        let mut jobs_rx = self.worker.context.jobs.watch();
         let job = jobs_rx.borrow_and_update().jobs.get(&id).cloned();
         let job = job.ok_or(WorkerError::Cancelled)?;
         let group = job.group(gid).ok_or(WorkerError::Cancelled)?;
@@ -361,7 +357,7 @@ impl Assignment {
     /// progress.
     async fn fetch_files(&self) -> Result<Vec<DumpFile>, WorkerError> {
         let (id, gid, _) = self.key;
-        let mut files = self.worker.job_client.files(id).await?;
+        let mut files = self.worker.context.job_client.files(id).await?;
         files.retain(|file| file.gid == gid);
         self.target_health.lock().observe_progress(&files);
         Ok(files)
@@ -371,14 +367,14 @@ impl Assignment {
         let (_, gid, _) = self.key;
         let freeze_until = job.options.unwrap_or_default().freeze_until();
         if freeze_until == FreezeUntil::Pinned && job.group(gid).is_some_and(|group| !group.is_pinned()) {
-            let result = self.worker.dumper.get_or_create_checkpoint(job, GroupId(gid)).await;
+            let result = self.worker.context.get_or_create_checkpoint(job, GroupId(gid)).await;
             result.map_err(|error| self.classify_dump_error(&error, job))?;
             // Planning and dumping read all the data. Report the checkpoint first, and leave the disk and the
             // CPU to the other checkpoints until the thaw, so that writers wait for neither.
             self.propose(Kind::FilesPlanned(FilesPlanned { gid, ..FilesPlanned::default() })).await?;
             self.wait_for_job(|job| !job.holds_freeze()).await;
         }
-        let plan = self.worker.dumper.plan_files(job, GroupId(gid), &self.stop).await;
+        let plan = self.worker.context.plan_files(job, GroupId(gid), &self.stop).await;
         let plan = plan.map_err(|error| self.classify_dump_error(&error, job))?;
         let from = job.group(gid).map_or(0, |group| group.files_planned as usize);
         let remaining = plan.get(from..).unwrap_or_default();
@@ -405,7 +401,7 @@ impl Assignment {
     /// as dumped, by another node or on a disk since replaced: after the thaw it may be too late to dump
     /// them.
     async fn dump(&self, job: &Job, files: &[DumpFile]) -> Result<(), WorkerError> {
-        let staging = &self.worker.dumper.staging;
+        let staging = &self.worker.context.staging;
         let is_staged = |file: &DumpFile| {
             file.meta.as_ref().is_some_and(|meta| staging.has_file(job.dump_id(), file.index, meta.length))
         };
@@ -423,13 +419,13 @@ impl Assignment {
 
     /// Dumps one file, and records its metadata in the job.
     async fn dump_file(&self, job: &Job, file: &DumpFile) -> Result<(), WorkerError> {
-        let key = target::dump_key(&self.worker.env, job).map_err(|error| {
-            let message = format!("node {}: {error}", self.worker.node);
+        let key = target::dump_key(&self.worker.context.env, job).map_err(|error| {
+            let message = format!("node {}: {error}", self.worker.node());
             WorkerError::Permanent(JobFailure { message, ..target::job_failure(&error, job.state()) })
         })?;
-        let meta = self.worker.dumper.dump_file(job, file, key.as_ref(), &self.stop).await;
+        let meta = self.worker.context.dump_file(job, file, key.as_ref(), &self.stop).await;
         let meta = meta.map_err(|error| self.classify_dump_error(&error, job))?;
-        self.worker.dumper.metrics.set_last_error("");
+        self.worker.context.metrics.set_last_error("");
         self.propose(Kind::FileDumped(FileDumped { file: file.index, meta: Some(meta) })).await?;
         Ok(())
     }
@@ -465,7 +461,7 @@ impl Assignment {
     ) -> Result<(), WorkerError> {
         let id = job.dump_id();
         let assignment = self.key.2;
-        let staging = &self.worker.dumper.staging;
+        let staging = &self.worker.context.staging;
         let length = file.meta.as_ref().map_or(0, |meta| meta.length);
         if !staging.has_file(id, file.index, length) {
             self.dump_file(job, file).await?;
@@ -490,7 +486,7 @@ impl Assignment {
                 return Err(self.target_health.lock().on_error(job, &error));
             }
         }
-        self.worker.dumper.metrics.set_last_error("");
+        self.worker.context.metrics.set_last_error("");
         if !job.options.as_ref().is_some_and(|options| options.keep_files) {
             // Free the disk space now that the file is uploaded. Even an unlink can block on a busy disk.
             let staging = staging.clone();
@@ -505,7 +501,7 @@ impl Assignment {
     /// repeat finished work.
     async fn wait_for_job(&self, condition: impl Fn(&Job) -> bool) -> bool {
         let id = self.key.0;
-        let mut jobs_rx = self.worker.jobs.watch();
+        let mut jobs_rx = self.worker.context.jobs.watch();
         let wait = jobs_rx.wait_for(|cached| cached.jobs.get(&id).is_none_or(&condition));
         timeout(POLL_INTERVAL, wait).await.is_ok()
     }

@@ -13,7 +13,7 @@ mod scheduler;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use flotilla_node_backup::Backups;
+use flotilla_node_backup::BackupContext;
 use flotilla_node_data::error::NodeError;
 use flotilla_node_data::identity_check::Callers;
 use flotilla_node_data::replica::manager::ControllerTask;
@@ -48,11 +48,11 @@ pub struct ControlPlane {
 
 impl ControlPlane {
     /// Creates the components. A recovery loads lost shards through `backups`.
-    pub fn new(context: Arc<NodeContext>, backups: &Backups) -> Self {
+    pub fn new(context: Arc<NodeContext>, backups: &BackupContext) -> Self {
         register::mark_if_unregistered(&context);
         let scheduler = Scheduler::new(context.clone());
         let liveness = scheduler.liveness.clone();
-        let recovery = RecoveryDriver { restorer: backups.restorer(), liveness, blocker: Arc::default() };
+        let recovery = RecoveryDriver { backups: backups.clone(), liveness, blocker: Arc::default() };
         Self { context, scheduler, recovery }
     }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use flotilla_cloud_migration::{Backups, Job, JobState};
-use flotilla_node_backup::metrics::MigrationCounters;
+use flotilla_node_backup::MigrationCounters;
 use flotilla_node_data::controller::job_cache::JobsSnapshot;
 
 use super::Sources;

@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use flotilla_env::histogram::HistogramSnapshot;
 use flotilla_gateway::GatewayMetrics;
-use flotilla_node_backup::metrics::MigrationMetrics;
+use flotilla_node_backup::MigrationMetrics;
 use flotilla_node_data::NodeContext;
 use flotilla_redis::RedisMetrics;
 use flotilla_server::metrics::{Operation, Outcome, RequestMetrics};

@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use flotilla_gateway::{Gateway, KvService};
-use flotilla_node_backup::Backups;
+use flotilla_node_backup::BackupContext;
 use flotilla_node_control::ControlPlane;
 use flotilla_node_data::error::NodeError;
 use flotilla_node_data::identity_check::Callers;
@@ -54,7 +54,7 @@ pub struct PortRoutes {
 }
 
 impl Servers {
-    pub fn new(context: Arc<NodeContext>, backups: &Backups) -> Self {
+    pub fn new(context: Arc<NodeContext>, backups: &BackupContext) -> Self {
         let NodeContext { identity, options, .. } = &*context;
         let gateway = gateway::create(&context);
         let fsyncs = !options.settings.unsafe_no_fsync;
@@ -75,7 +75,7 @@ impl Servers {
     }
 
     /// Returns the routes of all gRPC services, with the message size limits and the identity checks applied.
-    pub fn grpc_routes(&self, backups: &Backups, control: &ControlPlane) -> PortRoutes {
+    pub fn grpc_routes(&self, backups: &BackupContext, control: &ControlPlane) -> PortRoutes {
         let context = &self.context;
         let kv = ShardKvServiceServer::new(KvHandler::new(self.commands()));
         let txn = TxnServiceServer::new(TxnHandler(self.commands()));
@@ -117,7 +117,11 @@ impl Servers {
     ///
     /// # Errors
     /// Fails if the HTTP port cannot be bound.
-    pub async fn start(&self, backups: &Backups, redis: Option<RedisListener>) -> Result<(), NodeError> {
+    pub async fn start(
+        &self,
+        backups: &BackupContext,
+        redis: Option<RedisListener>,
+    ) -> Result<(), NodeError> {
         let context = &self.context;
         let spawner = &context.env.spawner;
         if context.access.is_enforced() {
@@ -140,7 +144,7 @@ impl Servers {
         Ok(())
     }
 
-    async fn start_http(&self, address: SocketAddr, backups: &Backups) -> Result<(), NodeError> {
+    async fn start_http(&self, address: SocketAddr, backups: &BackupContext) -> Result<(), NodeError> {
         let context = &self.context;
         let node = context.identity.node.get();
         let host = Arc::new(DashboardHost { context: context.clone() });

@@ -16,8 +16,8 @@ use flotilla_types::{GroupId, ShardId};
 use futures::stream::{FuturesUnordered, StreamExt};
 
 use super::{Archiver, RoundError};
+use crate::BackupContext;
 use crate::cut::Cut;
-use crate::owner::OwnerSupervisor;
 
 /// How long a node may take for one object. It doubles with each failed upload, up to 16-fold.
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -53,7 +53,7 @@ impl Increment {
         let call = |address: String, ranges: Vec<CounterRange>| {
             let request = WriteIncrementRequest { ranges, ..template.clone() };
             async move {
-                let result = write_object(archiver.node, target, &address, request, limit).await;
+                let result = write_object(archiver.context, target, &address, request, limit).await;
                 (address, result)
             }
         };
@@ -97,7 +97,7 @@ impl Increment {
         asked: &mut BTreeSet<(u32, String)>,
         failures: &BTreeMap<String, String>,
     ) -> Option<BTreeMap<String, Vec<u32>>> {
-        let topology = archiver.node.topology.current();
+        let topology = archiver.context.topology.current();
         let mut assigned: BTreeMap<String, Vec<u32>> = BTreeMap::new();
         for (shard, (_, gid)) in &self.missing {
             let groups = [*gid, topology.config.owner(ShardId(*shard))].into_iter();
@@ -132,14 +132,14 @@ fn object_of(response: &WriteIncrementResponse) -> Option<IncrementObject> {
 }
 
 async fn write_object(
-    node: &OwnerSupervisor,
+    context: &BackupContext,
     target: &Target,
     address: &str,
     request: WriteIncrementRequest,
     limit: Duration,
 ) -> Result<WriteIncrementResponse, String> {
     let WriteIncrementRequest { chain, point, .. } = request;
-    let response = node.job_client.write_increment(address, request, limit).await;
+    let response = context.job_client.write_increment(address, request, limit).await;
     let response = response.map_err(|status| status.message().to_owned())?;
     if let Some(key) = object_of(&response).map(|object| object.key(chain, point))
         && target.head(&key).await.map_err(|error| error.to_string())?.is_none()

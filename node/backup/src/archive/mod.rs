@@ -21,7 +21,6 @@ use flotilla_dump::{Base, ManifestAccess, Point};
 use flotilla_env::Environment;
 use flotilla_node_data::replica::reconciler::ActionError;
 use flotilla_objstore::{ObjstoreError, Target, TargetAddress, WriteMode};
-use flotilla_raft_store::Store;
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_types::Wire;
 use flotilla_types::mutants::{self, Mutant};
@@ -32,9 +31,9 @@ use self::increment::Increment;
 use super::cut::{Cut, Cutter};
 use super::dump_file::shard_metadata;
 use super::job_client::JobRpcError;
-use super::owner::OwnerSupervisor;
 use super::shared_directory::check_on_all_nodes;
 use super::target;
+use crate::BackupContext;
 
 /// How often a node without a continuous backup to run checks for one.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -66,29 +65,30 @@ enum RoundError {
     NotLeader,
 }
 
-/// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
-pub async fn run(node: &OwnerSupervisor, store: &Store) {
+/// Runs until the node stops.
+pub async fn run(context: &BackupContext) {
     loop {
-        sleep_until(store.aligned_deadline(IDLE_POLL_INTERVAL)).await;
-        let Some(state) = leader_state(node) else { continue };
-        let cutter = || Cutter::new(node.peers.clone(), node.topology.clone(), &node.replicas);
+        sleep_until(context.store.aligned_deadline(IDLE_POLL_INTERVAL)).await;
+        let Some(state) = leader_state(context) else { continue };
+        let cutter = || Cutter::new(context.peers.clone(), context.topology.clone(), &context.replicas);
         let backups = state.backups().clone();
         drop(state);
         if let Some(schedule) = backups.schedule.as_ref().filter(|_| backups.chain.is_some()) {
             let replaced = async {
-                while leader_state(node).is_some_and(|state| state.backups().schedule == backups.schedule) {
-                    sleep_until(store.aligned_deadline(IDLE_POLL_INTERVAL)).await;
+                while leader_state(context).is_some_and(|state| state.backups().schedule == backups.schedule)
+                {
+                    sleep_until(context.store.aligned_deadline(IDLE_POLL_INTERVAL)).await;
                 }
             };
             let archiver =
-                Archiver { node, schedule, cutter: cutter(), target: None, pending: None, cut_at: None };
+                Archiver { context, schedule, cutter: cutter(), target: None, pending: None, cut_at: None };
             tokio::select! {
                 biased;
                 () = replaced => {}
                 () = Box::pin(archiver.run()) => {}
             }
         } else if backups.must_stop_archiving
-            && let Err(error) = Box::pin(stop_archiving(node, cutter())).await
+            && let Err(error) = Box::pin(stop_archiving(context, cutter())).await
         {
             debug!(%error, "cannot stop archiving; will retry");
         }
@@ -109,22 +109,22 @@ fn open(env: &Environment, schedule: &BackupSchedule) -> Result<Target, Objstore
 }
 
 /// Returns the controller's state if this node leads it, and no recovery is changing the groups' data.
-fn leader_state(node: &OwnerSupervisor) -> Option<Arc<ShardCtrler>> {
-    let group = node.replicas.controller().filter(|it| it.is_leader() && it.has_applied_current_term())?;
+fn leader_state(context: &BackupContext) -> Option<Arc<ShardCtrler>> {
+    let group = context.replicas.controller().filter(|it| it.is_leader() && it.has_applied_current_term())?;
     Some(group.machine()).filter(|state| state.registry().blocking_recovery().is_none())
 }
 
 /// Keeps a deposed leader from holding writes, and from stopping the chain of its successor.
-async fn confirm_leadership(node: &OwnerSupervisor) -> Result<(), RoundError> {
-    let group = node.replicas.controller().ok_or(RoundError::NotLeader)?;
+async fn confirm_leadership(context: &BackupContext) -> Result<(), RoundError> {
+    let group = context.replicas.controller().ok_or(RoundError::NotLeader)?;
     group.confirm_leadership().await.then_some(()).ok_or(RoundError::NotLeader)
 }
 
-async fn stop_archiving(node: &OwnerSupervisor, cutter: Cutter) -> Result<(), RoundError> {
-    confirm_leadership(node).await?;
+async fn stop_archiving(context: &BackupContext, cutter: Cutter) -> Result<(), RoundError> {
+    confirm_leadership(context).await?;
     cutter.stop().await?;
     let kind = Some(Kind::ArchivingStopped(Empty {}));
-    node.job_client.propose(Command { id: 0, epoch: 0, kind }).await?;
+    context.job_client.propose(Command { id: 0, epoch: 0, kind }).await?;
     info!("continuous backup stopped");
     Ok(())
 }
@@ -145,7 +145,7 @@ struct PendingPoint {
 
 /// Runs one schedule during one leadership.
 struct Archiver<'a> {
-    node: &'a OwnerSupervisor,
+    context: &'a BackupContext,
     schedule: &'a BackupSchedule,
     cutter: Cutter,
     /// Kept for its connections. After a failure it is opened again, with the current credentials.
@@ -158,7 +158,7 @@ struct Archiver<'a> {
 impl Archiver<'_> {
     async fn run(mut self) {
         let mut failures = 0_u32;
-        while let Some(state) = leader_state(self.node) {
+        while let Some(state) = leader_state(self.context) {
             let backups = state.backups();
             let is_current = backups.schedule.as_ref() == Some(self.schedule);
             let Some(chain) = backups.chain.as_ref().filter(|_| is_current) else { return };
@@ -188,7 +188,7 @@ impl Archiver<'_> {
 
     /// Adds one point. `state` was read before the round, and therefore before any cut that it takes.
     async fn round(&mut self, state: &ShardCtrler, chain: &ChainRecord) -> Result<(), RoundError> {
-        let target = self.target.take().map_or_else(|| open(&self.node.env, self.schedule), Ok)?;
+        let target = self.target.take().map_or_else(|| open(&self.context.env, self.schedule), Ok)?;
         // If the prefix was emptied, another cluster may have a chain with the same id there.
         let last = last_point(&target, chain).await?.filter(|last| last.cluster == state.registry().cluster);
         let next = last.as_ref().map(|last| (last.chain, last.number + 1));
@@ -235,11 +235,12 @@ impl Archiver<'_> {
             target.probe_write().await?;
             // A leader whose mount is missing must not replace the chain with one on its own disk.
             if matches!(target.address(), TargetAddress::Directory { .. }) {
-                let checked = check_on_all_nodes(&self.node.env, &self.node.job_client, self.schedule.url());
+                let checked =
+                    check_on_all_nodes(&self.context.env, &self.context.job_client, self.schedule.url());
                 Box::pin(checked).await.map_err(|failure| ActionError(failure.message))?;
             }
         }
-        confirm_leadership(self.node).await?;
+        confirm_leadership(self.context).await?;
         self.now_ms().await?;
         self.cut_at = Some(Instant::now());
         let cut = self.cutter.take_cut(self.schedule.backlog_bytes_max()).await?;
@@ -291,7 +292,7 @@ impl Archiver<'_> {
     }
 
     async fn now_ms(&self) -> Result<u64, RoundError> {
-        let group = self.node.replicas.controller().ok_or(RoundError::NotLeader)?;
+        let group = self.context.replicas.controller().ok_or(RoundError::NotLeader)?;
         match group.command_timestamp().await {
             0 if group.is_leader() => Err(RoundError::Clock),
             0 => Err(RoundError::NotLeader),
@@ -311,7 +312,7 @@ impl Archiver<'_> {
 
     async fn record(&self, chain: &ChainRecord, record: RecordPoint) -> Result<(), JobRpcError> {
         let kind = Some(Kind::RecordPoint(RecordPoint { target: self.schedule.target.clone(), ..record }));
-        self.node.job_client.propose(Command { id: 0, epoch: chain.id, kind }).await.map(drop)
+        self.context.job_client.propose(Command { id: 0, epoch: chain.id, kind }).await.map(drop)
     }
 }
 

@@ -1,9 +1,7 @@
 //! Bounds the changes that a group keeps for the continuous backup.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_node_data::NodeContext;
 use flotilla_node_data::kv::reply::commit;
 use flotilla_node_data::replica::HostedReplica;
 use flotilla_proto::kv_v1::Archive;
@@ -12,6 +10,7 @@ use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use tokio::time::{sleep_until, timeout};
 
+use crate::BackupContext;
 use crate::job_client::JobClient;
 
 /// How often a node checks the backlogs.
@@ -24,12 +23,12 @@ const UNUSED_BACKLOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Checks the backlog of each group that this node leads, until the node stops.
-pub async fn run(context: Arc<NodeContext>, controller: JobClient) {
+pub async fn run(context: BackupContext) {
     loop {
         sleep_until(context.store.aligned_deadline(CHECK_INTERVAL)).await;
         for (_, hosted) in context.replicas.all() {
             if let HostedReplica::Shards(group) = hosted {
-                limit_backlog(&group, &controller).await;
+                limit_backlog(&group, &context.job_client).await;
             }
         }
     }
@@ -37,7 +36,7 @@ pub async fn run(context: Arc<NodeContext>, controller: JobClient) {
 
 /// Ends archiving in a group that this node leads if its shards together have exceeded the limit of the
 /// backlog. Each shard alone enforces the same limit with every write.
-pub async fn limit_backlog(group: &Group<ShardKv>, controller: &JobClient) {
+async fn limit_backlog(group: &Group<ShardKv>, controller: &JobClient) {
     let machine = group.machine();
     let Some(mut limit) = machine.archives().map(|(_, archive)| archive.bytes_max).max() else { return };
     if flotilla_node_data::disk::write_refusal(group).is_some() {

@@ -26,7 +26,10 @@ const SLOW_NODE_TIMEOUT: Duration = Duration::from_millis(50);
 impl JobOwner {
     /// Returns the status of the worker on `node`, or `None` if the node does not respond.
     pub async fn worker_status(&self, node: u64) -> Option<GetWorkerStatusResponse> {
-        self.job_client.worker_status(node, GetWorkerStatusRequest { id: self.id, flush: false }).await
+        self.context
+            .job_client
+            .worker_status(node, GetWorkerStatusRequest { id: self.id, flush: false })
+            .await
     }
 
     /// Assigns group `gid` to the best responsive node other than `excluded_node` (0 excludes none).
@@ -36,7 +39,7 @@ impl JobOwner {
     pub async fn assign(&self, job: &Job, gid: u64, excluded_node: u64) -> TaskOutcome {
         let Some(group) = job.group(gid) else { return TaskOutcome::Done };
         let mut best: Option<(bool, bool, bool, usize, u64, u64)> = None;
-        let cached = self.topology.current();
+        let cached = self.context.topology.current();
         let readers: Vec<u64> = group.readers().filter(|node| *node != excluded_node).collect();
         let ask = |node| async move { (node, self.worker_status(node).await) };
         let mut responses: FuturesUnordered<_> = readers.into_iter().map(ask).collect();
@@ -110,7 +113,7 @@ impl WorkerMonitor {
             let last_seen = self.last_seen.clone();
             let job = job.clone();
             let group = group.clone();
-            let spawner = self.owner.env.spawner.clone();
+            let spawner = self.owner.context.env.spawner.clone();
             let stalls = self.stalls.clone();
             spawner.spawn(async move {
                 if let Some(status) = owner.worker_status(group.node).await {

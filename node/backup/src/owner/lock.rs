@@ -65,7 +65,8 @@ impl JobOwner {
     }
 
     async fn propose_lock_command(&self, kind: Kind) -> Result<Response, String> {
-        let group = self.replicas.controller().ok_or("this node no longer hosts a controller replica")?;
+        let group =
+            self.context.replicas.controller().ok_or("this node no longer hosts a controller replica")?;
         let now_ms = group.command_timestamp().await;
         let command = Command { request_id: 0, now_ms, kind: Some(kind) };
         let response = group.propose(command).await.map_err(|error| error.to_string())?;

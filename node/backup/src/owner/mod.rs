@@ -16,58 +16,38 @@ mod stall;
 mod tasks;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
+use crate::BackupContext;
 use flotilla_cloud_migration::Job;
 use flotilla_cloud_migration::tasks::owner_tasks;
-use flotilla_env::Environment;
-use flotilla_node_data::controller::topology::Topology;
 use flotilla_node_data::replica::Replicas;
-use flotilla_node_data::replica::group_client::GroupClient;
-use flotilla_raft_store::Store;
-use flotilla_types::NodeId;
 use tokio::time::sleep_until;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
-use super::job_client::JobClient;
-use super::metrics::MigrationMetrics;
-
-/// How often the supervisor checks for jobs that need a job owner.
+/// How often [`supervise`] checks for jobs that need a job owner.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Starts a job owner for every migration that needs one, while this node leads the controller.
-pub struct OwnerSupervisor {
-    pub node: NodeId,
-    pub env: Environment,
-    pub replicas: Replicas,
-    pub topology: Topology,
-    pub peers: GroupClient,
-    pub job_client: JobClient,
-    pub metrics: MigrationMetrics,
-}
-
-impl OwnerSupervisor {
-    /// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
-    pub async fn run(self: Arc<Self>, store: Arc<Store>) {
-        let mut owned: BTreeMap<u64, CancellationToken> = BTreeMap::new();
-        loop {
-            owned.retain(|_, done| !done.is_cancelled());
-            for id in jobs_to_own(&self.replicas) {
-                if owned.contains_key(&id) {
-                    continue;
-                }
-                let done = CancellationToken::new();
-                owned.insert(id, done.clone());
-                let supervisor = self.clone();
-                self.env.spawner.spawn(async move {
-                    let _done_guard = done.drop_guard();
-                    run::run_owner(&supervisor, id).instrument(info_span!("migration", migration = id)).await;
-                });
+/// Starts a job owner for every migration that needs one, while this node leads the controller. Runs until
+/// the node stops.
+pub async fn supervise(context: BackupContext) {
+    let mut owned: BTreeMap<u64, CancellationToken> = BTreeMap::new();
+    loop {
+        owned.retain(|_, done| !done.is_cancelled());
+        for id in jobs_to_own(&context.replicas) {
+            if owned.contains_key(&id) {
+                continue;
             }
-            sleep_until(store.aligned_deadline(POLL_INTERVAL)).await;
+            let done = CancellationToken::new();
+            owned.insert(id, done.clone());
+            let owner = Box::pin(run::run_owner(context.clone(), id));
+            context.env.spawner.spawn(async move {
+                let _done_guard = done.drop_guard();
+                owner.instrument(info_span!("migration", migration = id)).await;
+            });
         }
+        sleep_until(context.store.aligned_deadline(POLL_INTERVAL)).await;
     }
 }
 

@@ -15,8 +15,9 @@ use tokio::time::{Instant, interval, sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::assignment::WorkerMonitor;
+use super::needs_owner;
 use super::tasks::{JobOwner, TaskOutcome};
-use super::{OwnerSupervisor, needs_owner};
+use crate::BackupContext;
 use crate::job_client::JobRpcError;
 
 /// The job owner's lease. A new leader revokes a lease that it has not seen renewed for this long, and an
@@ -31,10 +32,10 @@ const TASK_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Owns migration `id` until it has no work left, another job owner claims it, or this node stops leading the
 /// controller.
-pub(super) async fn run_owner(supervisor: &OwnerSupervisor, id: u64) {
-    let Some(epoch) = claim(supervisor, id).await else { return };
+pub(super) async fn run_owner(context: BackupContext, id: u64) {
+    let Some(epoch) = claim(&context, id).await else { return };
     info!(migration = id, epoch, "migration claimed");
-    let owner = Arc::new(JobOwner::new(supervisor, id, epoch));
+    let owner = Arc::new(JobOwner { context: context.clone(), id, epoch, lock_released: Default::default() });
     let mut run = OwnerLoop {
         owner: owner.clone(),
         running: FuturesUnordered::new(),
@@ -44,12 +45,12 @@ pub(super) async fn run_owner(supervisor: &OwnerSupervisor, id: u64) {
         state: None,
         cleanup_not_before: Instant::now(),
     };
-    run.run(&supervisor.replicas).await;
+    run.run(&context.replicas).await;
     // Cancel the running tasks before releasing the lease to the next owner.
     drop(run);
     // Release in the background: this node may be re-elected at once, and must then be able to claim the job
     // again without delay.
-    supervisor.env.spawner.spawn(release_lease(owner));
+    context.env.spawner.spawn(release_lease(owner));
     info!(migration = id, epoch, "migration ownership ended");
 }
 
@@ -73,10 +74,10 @@ async fn release_lease(owner: Arc<JobOwner>) {
 
 /// Waits until the previous lease is released or can be revoked, claims the job, and returns the new epoch.
 /// Returns `None` if this node no longer leads, the job needs no job owner, or the claim fails.
-async fn claim(supervisor: &OwnerSupervisor, id: u64) -> Option<u64> {
-    let node = supervisor.node.get();
-    let replicas = &supervisor.replicas;
-    let job_client = &supervisor.job_client;
+async fn claim(context: &BackupContext, id: u64) -> Option<u64> {
+    let node = context.identity.node.get();
+    let replicas = &context.replicas;
+    let job_client = &context.job_client;
     let mut observed: Option<(u64, u64, Instant)> = None;
     loop {
         let job = leader_job(replicas, id)?;
@@ -231,7 +232,7 @@ impl OwnerLoop {
     fn spawn_lock_renewal(&self, job: &Job) {
         if matches!(job.state(), JobState::Setup | JobState::Dump | JobState::Upload) {
             let owner = self.owner.clone();
-            self.owner.env.spawner.spawn(async move {
+            self.owner.context.env.spawner.spawn(async move {
                 if let Err(reason) = owner.renew_lock().await {
                     debug!(migration = owner.id, reason, "cannot renew the migration lock; will retry");
                 }
@@ -255,7 +256,7 @@ impl OwnerLoop {
             if job.state().is_terminal() {
                 self.cleanup_not_before = Instant::now() + OWNER_LEASE;
                 let owner = self.owner.clone();
-                self.owner.env.spawner.spawn(async move { owner.release_lock().await });
+                self.owner.context.env.spawner.spawn(async move { owner.release_lock().await });
             }
         }
         let now = Instant::now();

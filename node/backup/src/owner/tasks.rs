@@ -12,11 +12,7 @@ use flotilla_cloud_migration::{
     JobState,
 };
 use flotilla_dump::{DumpPlan, Manifest, ManifestAccess};
-use flotilla_env::Environment;
 use flotilla_env::failpoints::failpoint;
-use flotilla_node_data::controller::topology::Topology;
-use flotilla_node_data::replica::Replicas;
-use flotilla_node_data::replica::group_client::GroupClient;
 use flotilla_objstore::{ListedUpload, ObjstoreError};
 use flotilla_proto::migration_v1::{ChangeCode, ChangeResponse};
 use flotilla_types::{ConfigNum, GroupId, Wire};
@@ -25,10 +21,9 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::OwnerSupervisor;
+use crate::BackupContext;
 use crate::freeze::{self, FreezeSpec};
-use crate::job_client::{JobClient, JobRpcError};
-use crate::metrics::MigrationMetrics;
+use crate::job_client::JobRpcError;
 use crate::target;
 
 /// How long a group stays frozen without a renewal. It is longer than a job owner failover.
@@ -40,12 +35,7 @@ const LATE_FREEZE_DELAY: Duration = Duration::from_millis(300);
 
 /// The owner of one migration, for one epoch.
 pub(super) struct JobOwner {
-    pub env: Environment,
-    pub replicas: Replicas,
-    pub topology: Topology,
-    pub peers: GroupClient,
-    pub metrics: MigrationMetrics,
-    pub job_client: JobClient,
+    pub context: BackupContext,
     pub id: u64,
     pub epoch: u64,
     /// Whether the cluster lock was released. The mutex also serializes renewals with the release.
@@ -69,26 +59,12 @@ impl From<JobRpcError> for TaskOutcome {
 }
 
 impl JobOwner {
-    pub fn new(supervisor: &OwnerSupervisor, id: u64, epoch: u64) -> Self {
-        Self {
-            env: supervisor.env.clone(),
-            replicas: supervisor.replicas.clone(),
-            topology: supervisor.topology.clone(),
-            peers: supervisor.peers.clone(),
-            metrics: supervisor.metrics.clone(),
-            job_client: supervisor.job_client.clone(),
-            id,
-            epoch,
-            lock_released: Mutex::default(),
-        }
-    }
-
     /// Proposes a command for the job, fenced by this owner's epoch.
     ///
     /// # Errors
     /// Fails like [`JobClient::propose`].
     pub async fn propose(&self, kind: Kind) -> Result<ChangeResponse, JobRpcError> {
-        self.job_client.propose(Command { id: self.id, epoch: self.epoch, kind: Some(kind) }).await
+        self.context.job_client.propose(Command { id: self.id, epoch: self.epoch, kind: Some(kind) }).await
     }
 
     /// Logs the job's new state, and updates the metrics if the state is terminal.
@@ -116,7 +92,7 @@ impl JobOwner {
             }
         }
         if state.is_terminal() {
-            self.metrics.record_finished_job(job);
+            self.context.metrics.record_finished_job(job);
         }
     }
 
@@ -154,7 +130,7 @@ impl JobOwner {
             return outcome;
         }
         let register = async {
-            let target = target::open(&self.env, job)?;
+            let target = target::open(&self.context.env, job)?;
             target.keys().write_key()?;
             if target.has_manifest().await? {
                 let url = job.target.clone().unwrap_or_default().url;
@@ -174,10 +150,11 @@ impl JobOwner {
         // A checkpoint flushes the memtables while writes are blocked, so flush most of the data beforehand.
         // A retry that reuses an earlier dump already has a freeze, and takes no checkpoints.
         if job.freeze.is_none() {
-            let nodes = self.job_client.flush_all().await;
+            let nodes = self.context.job_client.flush_all().await;
             // A group refuses the ids up to that of a freeze which had no migration behind it.
             let seen = nodes.iter().map(|node| node.last_freeze_id).max().unwrap_or(0);
-            let issued = self.replicas.controller().map_or(0, |group| group.machine().last_freeze_id());
+            let issued =
+                self.context.replicas.controller().map_or(0, |group| group.machine().last_freeze_id());
             if seen > issued
                 && let Err(error) = self.propose(Kind::SkipFreezeIds(seen)).await
             {
@@ -258,7 +235,7 @@ impl JobOwner {
         let lease_ms = u64::try_from(FREEZE_LEASE.as_millis()).unwrap_or(u64::MAX);
         let writes_wait = job.options.unwrap_or_default().freeze_until().thaws_early();
         let spec = FreezeSpec { freeze: job_freeze.id, migration: job.id, lease_ms, writes_wait };
-        let peers = &self.peers;
+        let peers = &self.context.peers;
         freeze::freeze(peers, GroupId(gid), ConfigNum(job_freeze.config), spec).await
     }
 
@@ -270,7 +247,7 @@ impl JobOwner {
             return TaskOutcome::Retry(format!("group {gid} has not acknowledged the freeze"));
         };
         let config = ConfigNum(job_freeze.config);
-        match freeze::verify(&self.peers, GroupId(gid), config, job_freeze.id, ack).await {
+        match freeze::verify(&self.context.peers, GroupId(gid), config, job_freeze.id, ack).await {
             Ok(true) => {
                 let verified = Kind::FreezeVerified(GroupRef { gid });
                 self.propose(verified).await.map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
@@ -289,12 +266,12 @@ impl JobOwner {
     /// Uploads the plan, which lists all files, and advances the job to `Upload`. The plan is uploaded before
     /// the files, so that a reader of the object store can tell which files are missing.
     async fn upload_plan(&self, job: &Job, waited: Duration) -> TaskOutcome {
-        let files = match self.job_client.files(self.id).await {
+        let files = match self.context.job_client.files(self.id).await {
             Ok(files) => files,
             Err(error) => return error.into(),
         };
         let plan = DumpPlan::from_job(job, &files).to_json();
-        let put = async { target::open(&self.env, job)?.put_plan(&job.directory(), &plan).await };
+        let put = async { target::open(&self.context.env, job)?.put_plan(&job.directory(), &plan).await };
         match put.await {
             Ok(()) => self.advance(JobState::Upload).await,
             Err(error) => self.target_error_outcome(job, &error, waited),
@@ -304,11 +281,12 @@ impl JobOwner {
     /// Checks the uploaded objects, writes the manifest and advances the job to `Done`. The manifest is the
     /// commit point: without it the objects are not a dump.
     async fn upload_manifest(&self, job: &Job, waited: Duration) -> TaskOutcome {
-        let files = match self.job_client.files(self.id).await {
+        let files = match self.context.job_client.files(self.id).await {
             Ok(files) => files,
             Err(error) => return error.into(),
         };
-        let rules = self.replicas.controller().and_then(|group| group.machine().dump_access(job.id).cloned());
+        let rules =
+            self.context.replicas.controller().and_then(|group| group.machine().dump_access(job.id).cloned());
         let Some(rules) = rules else {
             return TaskOutcome::Retry("this node's controller replica does not have the job".to_owned());
         };
@@ -319,8 +297,9 @@ impl JobOwner {
         };
         let put = async {
             // Best effort: leftover empty uploads are no reason to fail a complete dump.
-            match target::open_fail_fast(&self.env, job)?.abort_empty_uploads(&job.directory()).await {
-                Ok(aborted) => self.metrics.add_aborted_uploads(aborted),
+            match target::open_fail_fast(&self.context.env, job)?.abort_empty_uploads(&job.directory()).await
+            {
+                Ok(aborted) => self.context.metrics.add_aborted_uploads(aborted),
                 Err(error) => {
                     warn!(
                         migration = job.id,
@@ -329,7 +308,7 @@ impl JobOwner {
                     )
                 }
             }
-            let target = target::open(&self.env, job)?;
+            let target = target::open(&self.context.env, job)?;
             // The first files may have been uploaded hours ago, so check that they are still intact.
             target.check_lengths_and_etags(&manifest).await?;
             target.put_manifest(&manifest.to_json()).await?;
@@ -351,7 +330,7 @@ impl JobOwner {
     async fn compensate(&self, job: &Job, compensation: &Compensation, waited: Duration) -> TaskOutcome {
         let result = match compensation.kind() {
             CompensationKind::Thaw => self.thaw(job, compensation.id).await,
-            CompensationKind::CleanStore => match self.job_client.files(self.id).await {
+            CompensationKind::CleanStore => match self.context.job_client.files(self.id).await {
                 Ok(files) => self.clean_up_target(job, files).await.map_err(|error| error.to_string()),
                 Err(error) => return error.into(),
             },
@@ -376,12 +355,12 @@ impl JobOwner {
     async fn thaw(&self, job: &Job, gid: u64) -> Result<(), String> {
         let job_freeze = job.freeze.ok_or("the migration has no freeze to thaw")?;
         let config = job_freeze.config;
-        if self.topology.current().registry.is_torn_down(gid, config) {
+        if self.context.topology.current().registry.is_torn_down(gid, config) {
             return Ok(());
         }
-        let thawed = freeze::thaw(&self.peers, GroupId(gid), ConfigNum(config), job_freeze.id).await;
+        let thawed = freeze::thaw(&self.context.peers, GroupId(gid), ConfigNum(config), job_freeze.id).await;
         thawed.map_err(|reason| reason.to_string())?;
-        if self.env.failpoints.fires(failpoint::LATE_FREEZE) {
+        if self.context.env.failpoints.fires(failpoint::LATE_FREEZE) {
             sleep(LATE_FREEZE_DELAY).await;
             let refused = self.request_freeze(job, gid, job_freeze).await;
             tracing::debug!(gid, ?refused, "failpoint resent a freeze after its thaw");
@@ -390,14 +369,14 @@ impl JobOwner {
     }
 
     async fn clean_up_target(&self, job: &Job, files: Vec<DumpFile>) -> Result<(), ObjstoreError> {
-        let target = target::open(&self.env, job)?;
+        let target = target::open(&self.context.env, job)?;
         let recorded: Vec<ListedUpload> = files
             .into_iter()
             .filter(|file| file.stage() != FileStage::Done)
             .filter_map(|file| Some(ListedUpload { upload_id: file.upload?.id, key: file.key }))
             .collect();
         let aborted = target.abort_uploads(&job.directory(), &recorded).await?;
-        self.metrics.add_aborted_uploads(aborted);
+        self.context.metrics.add_aborted_uploads(aborted);
         let keep = job.options.as_ref().is_some_and(|options| options.keep_objects);
         if !keep {
             target.delete_objects(&job.directory()).await?;
@@ -413,9 +392,9 @@ impl JobOwner {
     pub fn renew_freezes(&self, job: &Job) {
         let Some(job_freeze) = job.freeze.filter(|_| job.needs_freeze()) else { return };
         for group in job.groups.iter().filter(|group| JobGroup::is_frozen(group)) {
-            let peers = self.peers.clone();
+            let peers = self.context.peers.clone();
             let gid = GroupId(group.gid);
-            self.env.spawner.spawn(async move {
+            self.context.env.spawner.spawn(async move {
                 if let Err(reason) =
                     freeze::renew(&peers, gid, ConfigNum(job_freeze.config), job_freeze.id).await
                 {

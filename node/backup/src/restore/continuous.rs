@@ -17,7 +17,8 @@ use tokio::time::{Instant, sleep};
 use super::driver::ProgressReporter;
 use super::importer::Importer;
 use super::steps::{propose, propose_step, wait_for_config};
-use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, Restorer, users};
+use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, users};
+use crate::BackupContext;
 use crate::target::{FAIL_FAST, RequestedLocation, open_location};
 
 /// How often a request reads the record.
@@ -32,7 +33,7 @@ const FORCE_ADVICE: &str = "if the backup is lost, `flotilla restore --promote -
                             point that it holds";
 
 pub(super) fn open(
-    restorer: &Restorer,
+    context: &BackupContext,
     url: &str,
     credentials: &str,
     options: RequestOptions,
@@ -42,7 +43,7 @@ pub(super) fn open(
         credentials: credentials.to_owned(),
         ..RequestedLocation::default()
     };
-    Ok(open_location(&restorer.env, &location, options)?)
+    Ok(open_location(&context.env, &location, options)?)
 }
 
 /// Returns whether `target` holds a continuous backup. One that cannot be listed does not.
@@ -55,15 +56,15 @@ pub(super) async fn exists(target: &Target) -> Result<bool, RestoreError> {
 
 /// Checks that `base` has its own first point and files. Returns its record, and the id of its cluster.
 pub(super) async fn check_base(
-    restorer: &Restorer,
+    context: &BackupContext,
     url: &str,
     credentials: &str,
     base: &Base,
 ) -> Result<(StandbyBase, String), RestoreError> {
-    let points = open(restorer, url, credentials, RequestOptions::default())?;
+    let points = open(context, url, credentials, RequestOptions::default())?;
     Box::pin(points.check_first_point(base)).await?;
     let url = base.url(url);
-    let target = open(restorer, &url, credentials, RequestOptions::default())?;
+    let target = open(context, &url, credentials, RequestOptions::default())?;
     let manifest = target.get_base_manifest(&url).await?;
     Box::pin(target.check_lengths(&manifest)).await?;
     let Base { chain, after, first, .. } = *base;
@@ -72,13 +73,13 @@ pub(super) async fn check_base(
 
 /// Opens or resumes the restore, and waits until it is published or, as a standby, has caught up.
 pub(super) async fn restore(
-    restorer: &Restorer,
+    context: &BackupContext,
     request: &RunRequest,
     reporter: &ProgressReporter,
 ) -> Result<RestoreProgress, RestoreError> {
     let RunRequest { url, credentials, follow, at_ms, .. } = request.clone();
-    let target = open(restorer, &url, &credentials, RequestOptions::default())?;
-    let (base, point, source) = match Box::pin(check_point(restorer, &target, request)).await {
+    let target = open(context, &url, &credentials, RequestOptions::default())?;
+    let (base, point, source) = match Box::pin(check_point(context, &target, request)).await {
         Ok(checked) => checked,
         Err(error) => {
             // The restore goes on without its request. By the time that is repeated, the restore may be
@@ -87,48 +88,48 @@ pub(super) async fn restore(
             let is_done = |record: &RestoreRecord| {
                 !follow && !record.is_open() && record.is_same_request(&url, &wanted)
             };
-            let record = latest(restorer).await?.filter(is_done).ok_or(error)?;
-            return await_served(restorer, record.id, None, reporter).await;
+            let record = latest(context).await?.filter(is_done).ok_or(error)?;
+            return await_served(context, record.id, None, reporter).await;
         }
     };
     let rules = users::rules_of(point.access.as_ref())?;
     let stop_point = if follow { 0 } else { point.number };
     let wanted = Standby { credentials, follows: follow, at_ms, base, stop_point, ..Standby::default() };
-    let id = restorer.env.random.next_u64().max(1);
+    let id = context.env.random.next_u64().max(1);
     // In any other case the controller resumes the restore, or says which one is in the way.
-    if latest(restorer).await?.is_none_or(|record| record.outcome() == RestoreOutcome::Abandoned) {
-        importer(restorer, id, 0).await?.check_groups_empty().await?;
+    if latest(context).await?.is_none_or(|record| record.outcome() == RestoreOutcome::Abandoned) {
+        importer(context, id, 0).await?.check_groups_empty().await?;
     }
     let standby = Some(Box::new(wanted.clone()));
     let action = RestoreAction { restore: id, url: url.clone(), source, standby, ..RestoreAction::default() };
-    let was_published = propose_step(restorer, action).await?.count > 0;
+    let was_published = propose_step(context, action).await?.count > 0;
     if follow && was_published {
         return Err(RestoreError::Refused(
             "this standby was promoted; follow with an empty cluster".to_owned(),
         ));
     }
-    let resumed = latest(restorer).await?.filter(|record| record.is_same_request(&url, &wanted));
+    let resumed = latest(context).await?.filter(|record| record.is_same_request(&url, &wanted));
     let id = resumed.map_or(id, |record| record.id);
     if follow {
-        wait(restorer, id, Some(&point), reporter).await?;
+        wait(context, id, Some(&point), reporter).await?;
         // Loading the base may have taken hours.
         let (_, newest) = Box::pin(target.find_point(None)).await?;
-        wait(restorer, id, Some(&newest), reporter).await?;
+        wait(context, id, Some(&newest), reporter).await?;
         return Ok(RestoreProgress { phase: "following".to_owned(), done: true, ..reporter.current() });
     }
-    await_served(restorer, id, rules, reporter).await
+    await_served(context, id, rules, reporter).await
 }
 
 /// Finds and checks the point that `request` names. Returns its base, the point, and the id of its cluster.
 async fn check_point(
-    restorer: &Restorer,
+    context: &BackupContext,
     target: &Target,
     request: &RunRequest,
 ) -> Result<(StandbyBase, Point, String), RestoreError> {
     let at_ms = request.at_ms;
     let (base, point) = Box::pin(find_point(target, at_ms)).await?;
     // A local time that was given as UTC would restore the very mistake that it was meant to precede.
-    if at_ms.saturating_sub(CLOCK_SKEW_MS_MAX) > restorer.env.clock.now_ms().max(point.time_ms) {
+    if at_ms.saturating_sub(CLOCK_SKEW_MS_MAX) > context.env.clock.now_ms().max(point.time_ms) {
         let message =
             "the requested time is in the future; give it in UTC, or omit --at for the newest point";
         return Err(RestoreError::Refused(message.to_owned()));
@@ -143,17 +144,17 @@ async fn check_point(
             next.unwrap_or_default()
         )));
     }
-    let (base, source) = Box::pin(check_base(restorer, &request.url, &request.credentials, &base)).await?;
+    let (base, source) = Box::pin(check_base(context, &request.url, &request.credentials, &base)).await?;
     Ok((base, point, source))
 }
 
 /// Lets the standby catch up with the backup, unless the request says otherwise, and publishes it.
 pub(super) async fn promote(
-    restorer: &Restorer,
+    context: &BackupContext,
     request: &RunRequest,
     reporter: &ProgressReporter,
 ) -> Result<RestoreProgress, RestoreError> {
-    let record = latest(restorer).await?.unwrap_or_default();
+    let record = latest(context).await?.unwrap_or_default();
     let is_standby = |standby: &&Standby| standby.follows && record.outcome() != RestoreOutcome::Abandoned;
     let Some(standby) = record.standby.as_ref().filter(is_standby) else {
         let message = "this cluster is not a standby; check --endpoints, or see `flotilla restore --follow`";
@@ -171,9 +172,9 @@ pub(super) async fn promote(
     let mut rules = None;
     if !is_cutover && !request.force && standby.stop_point == 0 {
         let catch_up = async {
-            let target = open(restorer, &record.url, &standby.credentials, FAIL_FAST)?;
+            let target = open(context, &record.url, &standby.credentials, FAIL_FAST)?;
             let (_, newest) = target.find_point(None).await?;
-            wait(restorer, record.id, Some(&newest), reporter).await?;
+            wait(context, record.id, Some(&newest), reporter).await?;
             // That may have taken hours, in which the source may have come back.
             let (_, newest) = target.find_point(None).await?;
             // If it has added points and failed again, the controller refuses to open without them.
@@ -183,7 +184,7 @@ pub(super) async fn promote(
             let chain = target.next_chain(&newest.cluster).await? - 1;
             let from = if chain == newest.chain { newest.number } else { 0 };
             let written = target.last_point(chain, from, u64::MAX).await?;
-            let verdict = check_source_is_lost(&written, restorer.env.clock.now_ms());
+            let verdict = check_source_is_lost(&written, context.env.clock.now_ms());
             users::rules_of(newest.access.as_ref()).map(|rules| (rules, verdict))
         };
         let (newest_rules, verdict) =
@@ -194,13 +195,13 @@ pub(super) async fn promote(
     }
     let action =
         StandbyAction { restore: record.id, revision: 0, step: Some(StandbyStep::Promote(promotion)) };
-    propose(restorer, Kind::Standby(action)).await?;
-    await_served(restorer, record.id, rules, reporter).await
+    propose(context, Kind::Standby(action)).await?;
+    await_served(context, record.id, rules, reporter).await
 }
 
 /// Fails if this cluster is a standby, whose source's clients may already be waiting for it to open.
-pub(super) async fn check_not_following(restorer: &Restorer) -> Result<(), RestoreError> {
-    let record = latest(restorer).await?.unwrap_or_default();
+pub(super) async fn check_not_following(context: &BackupContext) -> Result<(), RestoreError> {
+    let record = latest(context).await?.unwrap_or_default();
     if record.open_standby().is_some_and(|standby| standby.follows) {
         let message = "this standby would become an empty cluster that accepts writes; keep the source's \
                        clients and load balancers away from it, then add --force";
@@ -232,27 +233,27 @@ fn check_source_is_lost(last: &Point, now_ms: u64) -> Result<(), String> {
 
 /// Waits until the restore is published and served. `rules` are those of the backup, if they were read.
 async fn await_served(
-    restorer: &Restorer,
+    context: &BackupContext,
     id: u64,
     mut rules: Option<AccessRules>,
     reporter: &ProgressReporter,
 ) -> Result<RestoreProgress, RestoreError> {
-    let config = wait(restorer, id, None, reporter).await?.config;
-    Box::pin(importer(restorer, id, config).await?.await_served()).await?;
+    let config = wait(context, id, None, reporter).await?.config;
+    Box::pin(importer(context, id, config).await?.await_served()).await?;
     if rules.is_none() {
-        let own = restorer.controller.get_access().await.ok().and_then(|response| response.rules);
+        let own = context.controller.get_access().await.ok().and_then(|response| response.rules);
         rules = own.filter(|rules| !rules.users.is_empty());
     }
     let mut done = RestoreProgress { phase: "done".to_owned(), done: true, ..reporter.current() };
     if let Some(rules) = &rules {
-        done.notes = users::notes(restorer, rules).await;
+        done.notes = users::notes(context, rules).await;
     }
     Ok(done)
 }
 
 /// Reports the progress of restore `id` until it holds `point` or is published.
 async fn wait(
-    restorer: &Restorer,
+    context: &BackupContext,
     id: u64,
     point: Option<&Point>,
     reporter: &ProgressReporter,
@@ -260,7 +261,7 @@ async fn wait(
     let abandoned = || RestoreError::Refused("this restore was abandoned; start it again".to_owned());
     let mut working_at = Instant::now();
     loop {
-        let record = latest(restorer).await?.filter(|record| record.id == id).ok_or_else(abandoned)?;
+        let record = latest(context).await?.filter(|record| record.id == id).ok_or_else(abandoned)?;
         let standby = record.standby.clone().unwrap_or_default();
         let is_connected = reporter.replace(progress(&standby)).await;
         let is_reached = point.is_some_and(|point| standby.has_reached(point.chain, point.number));
@@ -325,18 +326,18 @@ async fn find_point(target: &Target, at_ms: u64) -> Result<(Base, Point), Objsto
     )))
 }
 
-async fn importer(restorer: &Restorer, id: u64, config_min: u64) -> Result<Importer, RestoreError> {
-    let config = wait_for_config(restorer, config_min).await?;
-    Ok(Importer { restorer: restorer.clone(), id, config, dumped_shards: 0 })
+async fn importer(context: &BackupContext, id: u64, config_min: u64) -> Result<Importer, RestoreError> {
+    let config = wait_for_config(context, config_min).await?;
+    Ok(Importer { context: context.clone(), id, config, dumped_shards: 0 })
 }
 
-async fn latest(restorer: &Restorer) -> Result<Option<RestoreRecord>, RestoreError> {
+async fn latest(context: &BackupContext) -> Result<Option<RestoreRecord>, RestoreError> {
     let mut attempt = 0;
     loop {
         attempt += 1;
-        match Box::pin(restorer.job_client.latest_restore()).await {
+        match Box::pin(context.job_client.latest_restore()).await {
             Err(_) if attempt < ATTEMPTS_MAX => {
-                sleep(BACKOFF.delay_after(attempt, &*restorer.env.random)).await
+                sleep(BACKOFF.delay_after(attempt, &*context.env.random)).await
             }
             result => return Ok(result?),
         }

@@ -13,7 +13,8 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::readers::{CONCURRENT_FILES_MAX, ReaderPool};
 use super::steps::{RestoreRun, abandon_open_restore};
-use super::{RestoreError, Restorer, continuous, users};
+use super::{RestoreError, continuous, users};
+use crate::BackupContext;
 use crate::target;
 
 /// The maximum number of groups that import files concurrently.
@@ -24,19 +25,19 @@ type ImportFuture<'a> = BoxFuture<'a, Result<(), RestoreError>>;
 /// Spawns a restore, or abandons the open one if the request says so, and returns a channel of its progress.
 /// The task continues if the receiver is dropped, and holds `permit` until it ends.
 pub fn start(
-    restorer: Restorer,
+    context: BackupContext,
     request: RunRequest,
     permit: Option<OwnedSemaphorePermit>,
 ) -> mpsc::Receiver<RestoreProgress> {
     let (progress, receiver) = mpsc::channel(16);
-    let spawner = restorer.env.spawner.clone();
+    let spawner = context.env.spawner.clone();
     spawner.spawn(async move {
         let _permit = permit;
         let reporter = ProgressReporter::new(progress.clone());
         let result = if request.abandon {
-            abandon(&restorer, request.force).await
+            abandon(&context, request.force).await
         } else {
-            run(&restorer, request, &reporter).await
+            run(&context, request, &reporter).await
         };
         // The client has stopped waiting for a restore that the controller's leader drives.
         if progress.is_closed()
@@ -55,11 +56,11 @@ pub fn start(
     receiver
 }
 
-async fn abandon(restorer: &Restorer, force: bool) -> Result<RestoreProgress, RestoreError> {
+async fn abandon(context: &BackupContext, force: bool) -> Result<RestoreProgress, RestoreError> {
     if !force {
-        Box::pin(continuous::check_not_following(restorer)).await?;
+        Box::pin(continuous::check_not_following(context)).await?;
     }
-    abandon_open_restore(restorer, "an operator abandoned it").await?;
+    abandon_open_restore(context, "an operator abandoned it").await?;
     tracing::info!("restore abandoned on request");
     Ok(RestoreProgress { phase: "abandoned".to_owned(), done: true, ..RestoreProgress::default() })
 }
@@ -71,47 +72,47 @@ pub(super) fn location(request: &RunRequest) -> target::RequestedLocation {
 }
 
 async fn run(
-    restorer: &Restorer,
+    context: &BackupContext,
     request: RunRequest,
     reporter: &ProgressReporter,
 ) -> Result<RestoreProgress, RestoreError> {
     reporter.enter_phase("check").await;
     if request.promote {
-        return Box::pin(continuous::promote(restorer, &request, reporter)).await;
+        return Box::pin(continuous::promote(context, &request, reporter)).await;
     }
     if request.follow || request.at_ms != 0 {
-        return Box::pin(continuous::restore(restorer, &request, reporter)).await;
+        return Box::pin(continuous::restore(context, &request, reporter)).await;
     }
-    let target = target::open_location(&restorer.env, &location(&request), RequestOptions::default())?;
+    let target = target::open_location(&context.env, &location(&request), RequestOptions::default())?;
     let manifest = match target.get_manifest().await {
         Err(ObjstoreError::NotFound { .. }) => {
             if !Box::pin(continuous::exists(&target)).await? {
                 return Err(RestoreError::NoManifest(request.url));
             }
-            return Box::pin(continuous::restore(restorer, &request, reporter)).await;
+            return Box::pin(continuous::restore(context, &request, reporter)).await;
         }
         manifest => manifest?,
     };
     reporter.set_totals(&manifest);
     target.check_lengths(&manifest).await?;
     let rules = users::rules_of(manifest.access.as_ref())?;
-    let mut done = Box::pin(load(restorer, request, &target, manifest, reporter)).await?;
+    let mut done = Box::pin(load(context, request, &target, manifest, reporter)).await?;
     if let Some(rules) = &rules {
-        done.notes = users::notes(restorer, rules).await;
+        done.notes = users::notes(context, rules).await;
     }
     Ok(done)
 }
 
 /// Opens, imports and publishes the restore of `manifest`, as far as that has not been done.
 async fn load(
-    restorer: &Restorer,
+    context: &BackupContext,
     request: RunRequest,
     target: &Target,
     manifest: Manifest,
     reporter: &ProgressReporter,
 ) -> Result<RestoreProgress, RestoreError> {
     reporter.enter_phase("open").await;
-    let restore = RestoreRun::open(restorer, manifest, &request.url).await?;
+    let restore = RestoreRun::open(context, manifest, &request.url).await?;
     if restore.was_published() {
         restore.importer().await_served().await?;
         return Ok(RestoreProgress {
@@ -159,7 +160,7 @@ async fn import_and_publish(
     reporter.enter_phase("count").await;
     let keys = restore.verify().await?;
     if let Some(rules) = users::rules_of(restore.manifest().access.as_ref())? {
-        users::import(&restore.importer().restorer, &rules).await?;
+        users::import(&restore.importer().context, &rules).await?;
     }
     reporter.enter_phase("publish").await;
     restore.publish().await?;

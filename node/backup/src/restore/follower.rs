@@ -14,7 +14,7 @@ use flotilla_dump::{Base, ManifestAccess, Point};
 use flotilla_objstore::{ObjstoreError, RequestOptions, Target};
 use flotilla_proto::restore_v1::RunRequest;
 use flotilla_proto::restore_v1::step_request::Step;
-use flotilla_raft_store::{Group, Store};
+use flotilla_raft_store::Group;
 use flotilla_shardkv::api::restore::{FollowStep, base_id};
 use flotilla_types::ShardConfig;
 use flotilla_types::limits::SHARDS_MAX;
@@ -30,7 +30,8 @@ use super::importer::Importer;
 use super::readers::ReaderPool;
 use super::round::{Round, StandbyGroups};
 use super::steps::{RestoreRun, propose, wait_for_config};
-use super::{RestoreError, Restorer, users};
+use super::{RestoreError, users};
+use crate::BackupContext;
 use crate::target::FAIL_FAST;
 
 /// How often a node checks whether it has a restore to drive.
@@ -50,25 +51,24 @@ const LONG_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The number of points that are read at a time, and share a round, while the restore catches up.
 const WINDOW_POINTS_MAX: u64 = 16;
 
-/// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
-pub async fn run(restorer: Restorer, store: Arc<Store>) {
+/// Runs until the node stops.
+pub async fn run(context: BackupContext) {
     loop {
-        let Some((record, standby, config)) = restore_to_drive(&restorer) else {
-            sleep_until(store.aligned_deadline(IDLE_INTERVAL)).await;
+        let Some((record, standby, config)) = restore_to_drive(&context) else {
+            sleep_until(context.store.aligned_deadline(IDLE_INTERVAL)).await;
             continue;
         };
         let request = (record.id, standby.stop_point, config.cluster_version);
         // A promotion must not wait for a request to a bucket that is gone.
         let interrupted = async {
-            while restore_to_drive(&restorer)
+            while restore_to_drive(&context)
                 .map(|(record, standby, config)| (record.id, standby.stop_point, config.cluster_version))
                 == Some(request)
             {
                 sleep(INTERRUPT_INTERVAL).await;
             }
         };
-        let follower =
-            Follower { restorer: &restorer, record, standby, config, is_open: false, access: None };
+        let follower = Follower { context: &context, record, standby, config, is_open: false, access: None };
         tokio::select! {
             biased;
             () = Box::pin(follower.attempt()) => {}
@@ -77,8 +77,8 @@ pub async fn run(restorer: Restorer, store: Arc<Store>) {
     }
 }
 
-fn restore_to_drive(restorer: &Restorer) -> Option<(Arc<RestoreRecord>, Standby, Arc<ShardConfig>)> {
-    let group = restorer.replicas.controller().filter(Group::is_leader)?;
+fn restore_to_drive(context: &BackupContext) -> Option<(Arc<RestoreRecord>, Standby, Arc<ShardConfig>)> {
+    let group = context.replicas.controller().filter(Group::is_leader)?;
     let machine = group.machine();
     let record = machine.latest_restore()?.clone();
     let standby = record.open_standby()?.clone();
@@ -87,7 +87,7 @@ fn restore_to_drive(restorer: &Restorer) -> Option<(Arc<RestoreRecord>, Standby,
 
 /// One attempt, which lasts until a failure, a new base or the end of the restore.
 struct Follower<'r> {
-    restorer: &'r Restorer,
+    context: &'r BackupContext,
     record: Arc<RestoreRecord>,
     /// The state as this attempt has left it. It is never read again: that would defeat the compare-and-set.
     standby: Standby,
@@ -129,9 +129,9 @@ impl Follower<'_> {
 
     async fn drive(&mut self) -> Result<(), RestoreError> {
         self.is_open = self.standby.revision > 0;
-        let config = wait_for_config(self.restorer, self.record.config).await?;
+        let config = wait_for_config(self.context, self.record.config).await?;
         let importer =
-            Importer { restorer: self.restorer.clone(), id: self.record.id, config, dumped_shards: 0 };
+            Importer { context: self.context.clone(), id: self.record.id, config, dumped_shards: 0 };
         let groups = StandbyGroups { importer, reload_config: self.standby.reload_config };
         if self.config.num > self.record.config {
             for gid in groups.importer.groups() {
@@ -165,7 +165,7 @@ impl Follower<'_> {
     async fn load_base(&self, groups: &StandbyGroups) -> Result<(), RestoreError> {
         let url = self.standby.base.url.clone();
         let credentials = self.standby.credentials.clone();
-        let target = open(self.restorer, &url, &credentials, RequestOptions::default())?;
+        let target = open(self.context, &url, &credentials, RequestOptions::default())?;
         let manifest = target.get_base_manifest(&url).await?;
         self.check_source(&manifest.cluster)?;
         info!(
@@ -173,7 +173,7 @@ impl Follower<'_> {
             url, "a restore started from a backup of cluster {}", manifest.cluster
         );
         let importer = Importer {
-            restorer: self.restorer.clone(),
+            context: self.context.clone(),
             id: base_id(self.record.id, groups.reload_config),
             config: groups.importer.config.clone(),
             dumped_shards: manifest.shards,
@@ -337,7 +337,7 @@ impl Follower<'_> {
     async fn reload(&self, base: &Base) -> Result<(), RestoreError> {
         // The data is discarded only for a base that is complete.
         let (base, cluster) =
-            check_base(self.restorer, &self.record.url, &self.standby.credentials, base).await?;
+            check_base(self.context, &self.record.url, &self.standby.credentials, base).await?;
         self.check_source(&cluster)?;
         let url = base.url.clone();
         self.propose(StandbyStep::Reload(base)).await?;
@@ -358,12 +358,12 @@ impl Follower<'_> {
     }
 
     fn open(&self, options: RequestOptions) -> Result<Target, RestoreError> {
-        open(self.restorer, &self.record.url, &self.standby.credentials, options)
+        open(self.context, &self.record.url, &self.standby.credentials, options)
     }
 
     async fn propose(&self, step: StandbyStep) -> Result<(), RestoreError> {
         let action =
             StandbyAction { restore: self.record.id, revision: self.standby.revision, step: Some(step) };
-        Box::pin(propose(self.restorer, Kind::Standby(action))).await.map(drop)
+        Box::pin(propose(self.context, Kind::Standby(action))).await.map(drop)
     }
 }

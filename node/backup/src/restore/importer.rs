@@ -15,14 +15,15 @@ use flotilla_types::wire::decode_strict;
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId};
 use tokio::time::{sleep, timeout};
 
-use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, Restorer};
+use super::{ATTEMPTS_MAX, BACKOFF, RestoreError};
+use crate::BackupContext;
 
 /// How long a proposal to the local leader may take before the batch is sent by RPC instead.
 const LOCAL_PROPOSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Sends the steps of an open restore to the groups of one config.
 pub struct Importer {
-    pub(super) restorer: Restorer,
+    pub(super) context: BackupContext,
     pub(super) id: u64,
     pub(super) config: ShardConfig,
     /// How many shards the dumped cluster had.
@@ -57,7 +58,7 @@ impl Importer {
     /// Fails like [`Self::send_step`].
     pub(super) async fn commit_batch(&self, gid: GroupId, encoded: Bytes) -> Result<(), RestoreError> {
         let limit = LOCAL_PROPOSE_TIMEOUT + flotilla_env::progress::allowance(encoded.len() as u64);
-        if let Some(group) = self.restorer.replicas.shard_group(gid).filter(Group::is_leader)
+        if let Some(group) = self.context.replicas.shard_group(gid).filter(Group::is_leader)
             && flotilla_node_data::disk::bulk_refusal(&group).is_none()
             && let Ok(command) = decode_batch(self.id, encoded.clone())
             && let Ok(Ok(response)) = timeout(limit, group.propose_bulk(command)).await
@@ -92,7 +93,7 @@ impl Importer {
         let crc32c = if let Step::Rows(rows) | Step::Follow(rows) = &step { crc32c::crc32c(rows) } else { 0 };
         let request = StepRequest { gid: gid.get(), restore: self.id, step: Some(step), crc32c };
         let config = ConfigNum(self.config.num);
-        let peers = &self.restorer.peers;
+        let peers = &self.context.peers;
         let mut last_error = ActionError(format!("no request was sent to group {gid}"));
         for attempt in 1..=ATTEMPTS_MAX {
             match peers.call(gid, config, |peer| peer.call(request.clone())).await {
@@ -107,7 +108,7 @@ impl Importer {
                 }
                 Err(failure) => last_error = failure,
             }
-            sleep(BACKOFF.delay_after(attempt, &*self.restorer.env.random)).await;
+            sleep(BACKOFF.delay_after(attempt, &*self.context.env.random)).await;
         }
         Err(last_error.into())
     }

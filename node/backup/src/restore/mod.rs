@@ -40,17 +40,12 @@ use std::time::Duration;
 
 use flotilla_cloud_migration::JobFailure;
 use flotilla_dump::DumpError;
-use flotilla_env::{Backoff, Environment};
-use flotilla_node_data::controller::client::ControllerClient;
-use flotilla_node_data::controller::job_cache::JobCache;
-use flotilla_node_data::controller::topology::Topology;
-use flotilla_node_data::replica::Replicas;
-use flotilla_node_data::replica::group_client::GroupClient;
+use flotilla_env::Backoff;
 use flotilla_node_data::replica::reconciler::ActionError;
 use flotilla_objstore::ObjstoreError;
 use flotilla_proto::migration_v1::ChangeCode;
 
-use crate::job_client::{JobClient, JobRpcError};
+use crate::job_client::JobRpcError;
 
 pub use service::RestoreHandler;
 pub use steps::RestoreRun;
@@ -59,24 +54,6 @@ pub use steps::RestoreRun;
 const ATTEMPTS_MAX: u32 = 12;
 /// The delays between those attempts.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(64), Duration::from_millis(2048));
-
-/// Drives restores on this node, and reads files for restores that other nodes drive. Cheap to clone.
-#[derive(Clone)]
-pub struct Restorer {
-    pub env: Environment,
-    pub replicas: Replicas,
-    pub topology: Topology,
-    pub peers: GroupClient,
-    pub jobs: JobCache,
-    pub job_client: JobClient,
-    pub controller: ControllerClient,
-    /// This node's peer address.
-    pub address: String,
-    /// The size from which a batch is replicated as an SST.
-    pub bulk_bytes_min: usize,
-    /// The number of files that the memory budget allows this node to read at a time.
-    pub files_max: usize,
-}
 
 /// The reason why a restore failed.
 #[derive(Debug, thiserror::Error)]

@@ -21,11 +21,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
+use super::RestoreError;
 use super::driver::location;
 use super::importer::Importer;
 use super::repartition::{BATCHING_VERSION, Repartitioner};
-use super::{RestoreError, Restorer};
+use crate::BackupContext;
 use crate::target;
+use flotilla_node_data::limits::restore_files;
 
 /// The number of small files that a node reads concurrently for one restore. Each buffers some megabytes, so
 /// this bounds the memory use regardless of the dump's size.
@@ -76,15 +78,15 @@ impl<'r> ReaderPool<'r> {
     /// Fails if this node cannot read the file, or a group is unreachable or refuses a batch. A failed
     /// delegation is only logged.
     pub async fn import_file(&self, index: u32, file: &ManifestFile) -> Result<(), RestoreError> {
-        let restorer = &self.importer.restorer;
-        let is_large = file.raw_bytes / LARGE_FILE_SSTS_MIN >= restorer.bulk_bytes_min as u64;
+        let context = &self.importer.context;
+        let is_large = file.raw_bytes / LARGE_FILE_SSTS_MIN >= context.options.settings.bulk_bytes_min as u64;
         if is_large {
             let Some(repartitioner) = Repartitioner::begin(self.importer, index, file).await? else {
                 return Ok(());
             };
             // `begin` has just queried the group, so its preferred address is the current leader.
             if let Some(leader) =
-                repartitioner.main_group().and_then(|gid| restorer.peers.preferred_address(gid))
+                repartitioner.main_group().and_then(|gid| context.peers.preferred_address(gid))
             {
                 self.delegate(&leader, index, file).await;
             }
@@ -92,13 +94,14 @@ impl<'r> ReaderPool<'r> {
         let Some(repartitioner) = Repartitioner::begin(self.importer, index, file).await? else {
             return Ok(());
         };
-        let _permit =
-            self.acquire_permits(&restorer.address, if is_large { LARGE_FILE_PERMITS } else { 1 }).await;
+        let _permit = self
+            .acquire_permits(&context.identity.peer_address, if is_large { LARGE_FILE_PERMITS } else { 1 })
+            .await;
         repartitioner.import(|| self.target.read_file(file)).await
     }
 
     async fn acquire_permits(&self, address: &str, count: u32) -> OwnedSemaphorePermit {
-        let files_max = CONCURRENT_FILES_MAX.min(self.importer.restorer.files_max);
+        let files_max = CONCURRENT_FILES_MAX.min(restore_files(&self.importer.context.options.settings));
         let new = || ReaderNode { permits: Arc::new(Semaphore::new(files_max)), cooldown_until: None };
         let permits = self.nodes.lock().entry(address.to_owned()).or_insert_with(new).permits.clone();
         permits.acquire_many_owned(count).await.expect("the semaphore is never closed")
@@ -138,10 +141,10 @@ impl<'r> ReaderPool<'r> {
             index,
             file: file.to_json().into(),
         };
-        let last_progress = || self.importer.restorer.peers.last_progress(address);
+        let last_progress = || self.importer.context.peers.last_progress(address);
         let timed_out = || ActionError(format!("no heartbeat for {} s", HEARTBEAT_TIMEOUT.as_secs()));
         let failed = |status: Status| ActionError(status.message().to_owned());
-        let call = self.importer.restorer.peers.connect(address)?.open(request);
+        let call = self.importer.context.peers.connect(address)?.open(request);
         let mut heartbeats = progress::timeout(HEARTBEAT_TIMEOUT, last_progress, call)
             .await
             .ok_or_else(timed_out)?
@@ -159,16 +162,16 @@ impl<'r> ReaderPool<'r> {
 /// Imports a file on behalf of the driver, and returns a stream of heartbeats. The stream ends when the file
 /// is imported, or with an error. Dropping the stream cancels the import.
 pub fn serve_read_file(
-    restorer: Restorer,
+    context: BackupContext,
     request: ReadFileRequest,
     permit: OwnedSemaphorePermit,
 ) -> impl Stream<Item = Result<KeepAlive, Status>> + Send {
     let import = Box::pin(async move {
         let _permit = permit;
-        match restorer
+        match context
             .replicas
             .shutdown_token()
-            .run_until_cancelled(Box::pin(import_delegated_file(&restorer, request)))
+            .run_until_cancelled(Box::pin(import_delegated_file(&context, request)))
             .await
         {
             Some(result) => result.map_err(|error| Status::aborted(error.to_string())),
@@ -185,7 +188,10 @@ pub fn serve_read_file(
     heartbeats.fuse()
 }
 
-async fn import_delegated_file(restorer: &Restorer, request: ReadFileRequest) -> Result<(), RestoreError> {
+async fn import_delegated_file(
+    context: &BackupContext,
+    request: ReadFileRequest,
+) -> Result<(), RestoreError> {
     let ReadFileRequest { dump, restore, config: num, batching_version, shards, index, file } = request;
     if batching_version != u32::from(BATCHING_VERSION) || shards > SHARDS_MAX {
         let message = format!(
@@ -204,18 +210,18 @@ async fn import_delegated_file(restorer: &Restorer, request: ReadFileRequest) ->
     }
     let file = ManifestFile::from_json(&file, shards);
     let file = file.map_err(|error| RestoreError::Refused(error.to_string()))?;
-    let config = (*restorer.topology.current().config).clone();
+    let config = (*context.topology.current().config).clone();
     if config.num != num {
         return Err(RestoreError::Refused(format!(
             "this node is at config {}, but the restore is at config {num}",
             config.num
         )));
     }
-    let importer = Importer { restorer: restorer.clone(), id: restore, config, dumped_shards: shards };
+    let importer = Importer { context: context.clone(), id: restore, config, dumped_shards: shards };
     // This fails unless the restore is open, so no other request can make the node contact an object store.
     let Some(repartitioner) = Repartitioner::begin(&importer, index, &file).await? else { return Ok(()) };
     // Fail fast: the driver falls back to reading the file itself, with the full retry policy.
     let target =
-        target::open_location(&restorer.env, &location(&dump.unwrap_or_default()), target::FAIL_FAST)?;
+        target::open_location(&context.env, &location(&dump.unwrap_or_default()), target::FAIL_FAST)?;
     repartitioner.import(|| target.read_file(&file)).await
 }

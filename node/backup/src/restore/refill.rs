@@ -9,15 +9,16 @@ use flotilla_types::{ShardConfig, ShardId};
 
 use super::importer::Importer;
 use super::repartition::Repartitioner;
-use super::{RestoreError, Restorer, driver};
+use super::{RestoreError, driver};
+use crate::BackupContext;
 use crate::target;
 
 /// Returns the manifest of a backup, after checking that all of its files exist.
 ///
 /// # Errors
 /// Fails if the backup is incomplete or cannot be read.
-pub async fn check_backup(restorer: &Restorer, source: &RefillSource) -> Result<Manifest, RestoreError> {
-    let (target, manifest) = open(restorer, source, target::FAIL_FAST).await?;
+pub async fn check_backup(context: &BackupContext, source: &RefillSource) -> Result<Manifest, RestoreError> {
+    let (target, manifest) = open(context, source, target::FAIL_FAST).await?;
     target.check_lengths(&manifest).await?;
     Ok(manifest)
 }
@@ -27,12 +28,12 @@ pub async fn check_backup(restorer: &Restorer, source: &RefillSource) -> Result<
 /// # Errors
 /// Fails if the backup cannot be read or one of those files is corrupt.
 pub async fn verify(
-    restorer: &Restorer,
+    context: &BackupContext,
     source: &RefillSource,
     shards: &[u32],
     shard_count: u32,
 ) -> Result<(), RestoreError> {
-    let (target, manifest) = open(restorer, source, RequestOptions::default()).await?;
+    let (target, manifest) = open(context, source, RequestOptions::default()).await?;
     for file in &manifest.files {
         let mut targets = overlapping_shards(ShardId(file.shard), manifest.shards, shard_count);
         if targets.any(|shard| shards.contains(&shard.get())) {
@@ -49,13 +50,13 @@ pub async fn verify(
 /// # Errors
 /// Fails if the backup cannot be read or is corrupt, or if a group does not respond.
 pub async fn import(
-    restorer: &Restorer,
+    context: &BackupContext,
     source: &RefillSource,
     config: ShardConfig,
 ) -> Result<(), RestoreError> {
-    let (target, manifest) = open(restorer, source, RequestOptions::default()).await?;
+    let (target, manifest) = open(context, source, RequestOptions::default()).await?;
     let importer =
-        Importer { restorer: restorer.clone(), id: config.num, config, dumped_shards: manifest.shards };
+        Importer { context: context.clone(), id: config.num, config, dumped_shards: manifest.shards };
     for (file, index) in manifest.files.iter().zip(0..) {
         if let Some(repartitioner) = Repartitioner::begin(&importer, index, file).await? {
             Box::pin(repartitioner.import(|| target.read_file(file))).await?;
@@ -65,13 +66,13 @@ pub async fn import(
 }
 
 async fn open(
-    restorer: &Restorer,
+    context: &BackupContext,
     source: &RefillSource,
     options: RequestOptions,
 ) -> Result<(Target, Manifest), RestoreError> {
     let RefillSource { url, credentials, external_id } = source.clone();
     let request = RunRequest { url, credentials, external_id, ..RunRequest::default() };
-    let target = target::open_location(&restorer.env, &driver::location(&request), options)?;
+    let target = target::open_location(&context.env, &driver::location(&request), options)?;
     let manifest = target.get_manifest().await.map_err(|error| match error {
         ObjstoreError::NotFound { .. } => RestoreError::NoManifest(request.url),
         other => other.into(),

@@ -111,7 +111,7 @@ impl<'r> Repartitioner<'r> {
     /// # Errors
     /// Fails if the file cannot be read or is corrupt, or a group is unreachable or refuses a batch.
     pub async fn import(mut self, open: impl FnOnce() -> DumpStream) -> Result<(), RestoreError> {
-        let pool = self.importer.restorer.env.memory.pool(Share::Backups);
+        let pool = self.importer.context.env.memory.pool(Share::Backups);
         let _memory = pool.acquire(UNMETERED, self.memory_bytes).await;
         let mut items = open();
         while let Some(item) = items.next().await? {

@@ -21,6 +21,7 @@ use prost::Message;
 use super::RestoreError;
 use super::importer::Importer;
 use super::repartition::empty_batch;
+use flotilla_node_data::limits::restore_files;
 
 /// The size at which a group's batch is sent. Applying it takes a lookup for each row.
 const BATCH_BYTES: usize = 2 << 20;
@@ -84,11 +85,12 @@ impl<'g> Round<'g> {
         for point in points {
             objects.extend(point.objects.iter().map(|object| (point, object)));
         }
-        let restorer = &self.groups.importer.restorer;
-        let pool = restorer.env.memory.pool(Share::Backups);
+        let context = &self.groups.importer.context;
+        let pool = context.env.memory.pool(Share::Backups);
         let mut remaining = &objects[..];
         while !remaining.is_empty() {
-            let permits = acquire_objects(pool, remaining.len().min(restorer.files_max));
+            let permits =
+                acquire_objects(pool, remaining.len().min(restore_files(&context.options.settings)));
             let (chunk, rest) = remaining.split_at(permits.len());
             remaining = rest;
             let reads: Vec<_> =

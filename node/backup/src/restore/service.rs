@@ -24,10 +24,12 @@ use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use super::driver;
 use super::importer::decode_batch;
 use super::readers::{CONCURRENT_FILES_MAX, serve_read_file};
-use super::{Restorer, driver};
+use crate::BackupContext;
 use crate::dumper;
+use flotilla_node_data::limits::restore_files;
 
 /// Bytes of rows checksummed in one RPC.
 const PAGE_BYTES: usize = 16 << 20;
@@ -44,17 +46,19 @@ const DELEGATED_FILES_MAX: usize = CONCURRENT_FILES_MAX;
 
 /// The server side of `RestoreService`.
 pub struct RestoreHandler {
-    restorer: Restorer,
+    context: BackupContext,
     run_permits: Arc<Semaphore>,
     file_permits: Arc<Semaphore>,
 }
 
 impl RestoreHandler {
-    pub fn new(restorer: Restorer) -> Self {
+    pub fn new(context: BackupContext) -> Self {
         Self {
             run_permits: Arc::new(Semaphore::new(CONCURRENT_RESTORES_MAX)),
-            file_permits: Arc::new(Semaphore::new(DELEGATED_FILES_MAX.min(restorer.files_max))),
-            restorer,
+            file_permits: Arc::new(Semaphore::new(
+                DELEGATED_FILES_MAX.min(restore_files(&context.options.settings)),
+            )),
+            context,
         }
     }
 }
@@ -92,7 +96,7 @@ impl RestoreService for RestoreHandler {
             return Err(Status::resource_exhausted(message));
         }
         flotilla_server::auth::audit::outcome("STARTED");
-        let progress = driver::start(self.restorer.clone(), request, permit);
+        let progress = driver::start(self.context.clone(), request, permit);
         Ok(Response::new(Box::pin(ReceiverStream::new(progress).map(Ok))))
     }
 
@@ -103,7 +107,7 @@ impl RestoreService for RestoreHandler {
             Some(Step::Checksum(_)) => Some(quota.permit(Work::Checksum).await),
             _ => None,
         };
-        let Some(group) = self.restorer.replicas.shard_group(GroupId(request.gid)) else {
+        let Some(group) = self.context.replicas.shard_group(GroupId(request.gid)) else {
             let message = "this node hosts no replica of the group: retry on another node";
             return Ok(Response::new(refusal_response(Reply::refused(Code::WrongLeader, message))));
         };
@@ -117,11 +121,11 @@ impl RestoreService for RestoreHandler {
         let busy = |_| {
             Status::resource_exhausted(format!(
                 "this node is already reading the maximum of {} delegated files",
-                DELEGATED_FILES_MAX.min(self.restorer.files_max)
+                DELEGATED_FILES_MAX.min(restore_files(&self.context.options.settings))
             ))
         };
         let permit = self.file_permits.clone().try_acquire_owned().map_err(busy)?;
-        Ok(Response::new(Box::pin(serve_read_file(self.restorer.clone(), request.into_inner(), permit))))
+        Ok(Response::new(Box::pin(serve_read_file(self.context.clone(), request.into_inner(), permit))))
     }
 }
 

@@ -16,7 +16,8 @@ use tokio::time::{sleep, timeout};
 
 use super::importer::Importer;
 use super::repartition::BATCHING_VERSION;
-use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, Restorer};
+use super::{ATTEMPTS_MAX, BACKOFF, RestoreError};
+use crate::BackupContext;
 
 /// How long to wait for a config to reach this node, or for a group to learn that the restore was abandoned.
 const CONFIG_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,10 +44,10 @@ impl RestoreRun {
     ///   unchanged.
     /// - [`RestoreError::GroupUnreachable`] if a group or the controller does not respond.
     /// - [`RestoreError::LeftOpen`] if the controller opened the restore, but a group could not be reached.
-    pub async fn open(restorer: &Restorer, manifest: Manifest, url: &str) -> Result<Self, RestoreError> {
+    pub async fn open(context: &BackupContext, manifest: Manifest, url: &str) -> Result<Self, RestoreError> {
         let id = restore_id(&manifest);
-        let config = (*restorer.topology.current().config).clone();
-        let importer = Importer { restorer: restorer.clone(), id, config, dumped_shards: manifest.shards };
+        let config = (*context.topology.current().config).clone();
+        let importer = Importer { context: context.clone(), id, config, dumped_shards: manifest.shards };
         let mut restore = Self { importer, manifest, published: false };
         if !restore.is_already_open() {
             restore.importer.check_groups_empty().await?;
@@ -61,7 +62,7 @@ impl RestoreRun {
             ..RestoreCommand::default()
         };
         let opened = restore.propose_step(step_command).await?;
-        restore.importer.config = wait_for_config(restorer, opened.token).await?;
+        restore.importer.config = wait_for_config(context, opened.token).await?;
         restore.published = opened.count > 0;
         // The config cannot change while the restore is open, but it can once the restore is published.
         if !restore.published {
@@ -93,7 +94,7 @@ impl RestoreRun {
     /// Waits up to [`OUTCOME_TIMEOUT`] to see the restore published, by any driver. Returns `false` on
     /// timeout.
     pub async fn wait_published(&self) -> bool {
-        let mut jobs_rx = self.importer.restorer.jobs.watch();
+        let mut jobs_rx = self.importer.context.jobs.watch();
         let is_published = |latest: &Arc<RestoreRecord>| {
             latest.id == self.importer.id && latest.outcome() == RestoreOutcome::Published
         };
@@ -104,7 +105,7 @@ impl RestoreRun {
     // Returns whether the job cache shows this restore as open or published. The groups need not be empty
     // then.
     fn is_already_open(&self) -> bool {
-        let cached = self.importer.restorer.jobs.current().latest_restore;
+        let cached = self.importer.context.jobs.current().latest_restore;
         cached.is_some_and(|cached| {
             cached.id == self.importer.id && cached.outcome() != RestoreOutcome::Abandoned
         })
@@ -227,7 +228,7 @@ impl RestoreRun {
     }
 
     async fn propose_step(&self, step_command: RestoreCommand) -> Result<ChangeResponse, RestoreError> {
-        propose_step(&self.importer.restorer, step_command).await
+        propose_step(&self.importer.context, step_command).await
     }
 }
 
@@ -273,38 +274,38 @@ impl Importer {
 ///
 /// # Errors
 /// Fails if no restore is open, or the controller is unreachable.
-pub async fn abandon_open_restore(restorer: &Restorer, reason: &str) -> Result<(), RestoreError> {
+pub async fn abandon_open_restore(context: &BackupContext, reason: &str) -> Result<(), RestoreError> {
     let step_command = RestoreCommand {
         step: RestoreStep::Abandon.into(),
         reason: reason.to_owned(),
         ..RestoreCommand::default()
     };
-    propose_step(restorer, step_command).await.map(drop)
+    propose_step(context, step_command).await.map(drop)
 }
 
 pub(super) async fn propose_step(
-    restorer: &Restorer,
+    context: &BackupContext,
     step_command: RestoreCommand,
 ) -> Result<ChangeResponse, RestoreError> {
-    propose(restorer, Kind::Restore(step_command)).await
+    propose(context, Kind::Restore(step_command)).await
 }
 
 /// Proposes a command to the controller, and retries transient failures.
-pub(super) async fn propose(restorer: &Restorer, kind: Kind) -> Result<ChangeResponse, RestoreError> {
+pub(super) async fn propose(context: &BackupContext, kind: Kind) -> Result<ChangeResponse, RestoreError> {
     let command = Command { id: 0, epoch: 0, kind: Some(kind) };
     let mut attempt = 0;
     loop {
         attempt += 1;
-        match restorer.job_client.propose(command.clone()).await.map_err(RestoreError::from) {
+        match context.job_client.propose(command.clone()).await.map_err(RestoreError::from) {
             Err(error) if error.is_retryable() && attempt < ATTEMPTS_MAX => {}
             result => return result,
         }
-        sleep(BACKOFF.delay_after(attempt, &*restorer.env.random)).await;
+        sleep(BACKOFF.delay_after(attempt, &*context.env.random)).await;
     }
 }
 
-pub(super) async fn wait_for_config(restorer: &Restorer, num: u64) -> Result<ShardConfig, RestoreError> {
-    let mut topology_rx = restorer.topology.watch();
+pub(super) async fn wait_for_config(context: &BackupContext, num: u64) -> Result<ShardConfig, RestoreError> {
+    let mut topology_rx = context.topology.watch();
     let wait = topology_rx.wait_for(|cached| cached.config.num >= num);
     let timed_out = |_| ActionError(format!("this node has not received config {num} yet: retry"));
     let config =

@@ -11,7 +11,8 @@ use flotilla_proto::ctrl_v1::{AccessRules, Code};
 use flotilla_types::wire::decode_strict;
 use tokio::time::sleep;
 
-use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, Restorer};
+use super::{ATTEMPTS_MAX, BACKOFF, RestoreError};
+use crate::BackupContext;
 
 /// The number of names after which a note abbreviates its list.
 const NAMES_SHOWN_MAX: usize = 20;
@@ -33,15 +34,15 @@ pub fn rules_of(access: Option<&ManifestAccess>) -> Result<Option<AccessRules>, 
 ///
 /// # Errors
 /// Fails if the controller is unreachable, if the rules are invalid, or if the result would exceed a limit.
-pub async fn import(restorer: &Restorer, rules: &AccessRules) -> Result<(), RestoreError> {
+pub async fn import(context: &BackupContext, rules: &AccessRules) -> Result<(), RestoreError> {
     let change = Change::ImportRules(rules.clone()).into();
     let mut attempt = 0;
     let response = loop {
         attempt += 1;
-        match restorer.controller.change_access(&change).await {
+        match context.controller.change_access(&change).await {
             Ok(response) => break response,
             Err(_) if attempt < ATTEMPTS_MAX => {
-                sleep(BACKOFF.delay_after(attempt, &*restorer.env.random)).await
+                sleep(BACKOFF.delay_after(attempt, &*context.env.random)).await
             }
             Err(status) => {
                 return Err(
@@ -58,10 +59,10 @@ pub async fn import(restorer: &Restorer, rules: &AccessRules) -> Result<(), Rest
 }
 
 /// Tells the operator, in complete sentences, what became of the `backup`'s users and roles.
-pub async fn notes(restorer: &Restorer, backup: &AccessRules) -> Vec<String> {
+pub async fn notes(context: &BackupContext, backup: &AccessRules) -> Vec<String> {
     const ADVICE: &str = "The backup may be older than a revocation, so review them with `flotilla user list` \
                           and `flotilla role list`, then run `flotilla user enable --restored`.";
-    let Ok(response) = restorer.controller.get_access().await else {
+    let Ok(response) = context.controller.get_access().await else {
         return vec![format!("The backup's users are refused until an admin enables them. {ADVICE}")];
     };
     let current = response.rules.unwrap_or_default();

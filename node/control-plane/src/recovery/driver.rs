@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::rpc::RpcClient;
-use flotilla_node_backup::restore::{Restorer, refill};
+use flotilla_node_backup::{BackupContext, refill};
 use flotilla_node_data::replica::group_client::PeerResponse;
 use flotilla_proto::kv_v1::Code;
 use flotilla_proto::recovery_v1::StepRequest;
@@ -40,7 +40,7 @@ type Blocker = String;
 /// The driver of one node. Cheap to clone.
 #[derive(Clone)]
 pub struct RecoveryDriver {
-    pub restorer: Restorer,
+    pub backups: BackupContext,
     pub liveness: Liveness,
     pub blocker: Arc<Mutex<Blocker>>,
 }
@@ -160,7 +160,7 @@ impl RecoveryDriver {
         // The reset discards partial copies in favour of the backup, so the backup must be intact.
         if let Some(source) = recovery.refill.as_ref().filter(|_| !losses.partial.is_empty()) {
             let verified =
-                Box::pin(refill::verify(&self.restorer, source, &losses.partial, registry.shards)).await;
+                Box::pin(refill::verify(&self.backups, source, &losses.partial, registry.shards)).await;
             verified.map_err(|error| refill_blocker(source, &error))?;
         }
         let cluster_version = reports.values().map(|report| report.cluster_version).max().unwrap_or(0);
@@ -187,7 +187,7 @@ impl RecoveryDriver {
                 *owner = GroupId::UNASSIGNED.get();
             }
         }
-        let imported = refill::import(&self.restorer, source, config).await;
+        let imported = refill::import(&self.backups, source, config).await;
         imported.map_err(|error| refill_blocker(source, &error))?;
         self.send_to_all(registry, recovery, &StepKind::FinishRefill(FinishRefill {})).await.map(drop)
     }
@@ -203,7 +203,7 @@ impl RecoveryDriver {
         let send = async |&GroupRecord { gid, incarnation, .. }: &GroupRecord| {
             let request = StepRequest { gid, incarnation, step: step.clone() };
             let call = |peer: RpcClient| peer.call(request.clone());
-            let response = self.restorer.peers.call(GroupId(gid), ConfigNum(incarnation), call).await;
+            let response = self.backups.peers.call(GroupId(gid), ConfigNum(incarnation), call).await;
             let response = response.map_err(|error| {
                 format!(
                     "group {gid} does not respond; start its nodes, or plan again if they are lost ({error})"

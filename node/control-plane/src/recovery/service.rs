@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_node_backup::restore::refill;
+use flotilla_node_backup::refill;
 use flotilla_node_data::NodeContext;
 use flotilla_node_data::kv::reply::{commit, wrong_leader};
 use flotilla_node_data::replica::{HostedReplica, ReplicaError};
@@ -42,7 +42,7 @@ impl RecoveryHandler {
     async fn check_backup(&self, source: &RefillSource) -> Result<BackupSummary, Status> {
         let busy = |_| Status::resource_exhausted("this node is already checking a backup; retry");
         let _permit = self.backup_checks.try_acquire().map_err(busy)?;
-        let opened = Box::pin(refill::check_backup(&self.driver.restorer, source)).await;
+        let opened = Box::pin(refill::check_backup(&self.driver.backups, source)).await;
         let manifest = opened.map_err(|error| Status::failed_precondition(error.to_string()))?;
         let cluster = manifest.cluster;
         let frozen_at_ms = manifest.frozen_at_ms;
@@ -60,10 +60,8 @@ impl RecoveryHandler {
         }
         let overruled = || recovery.groups.iter().filter(|group| group.action() != RecoveryAction::Keep);
         overruled().next()?;
-        let operator = super::Operator::on_node(
-            self.driver.restorer.env.clone(),
-            self.context.identity.peer_address.clone(),
-        );
+        let operator =
+            super::Operator::on_node(self.context.env.clone(), self.context.identity.peer_address.clone());
         let inspection = match operator.inspect_cluster().await {
             Ok(inspection) => inspection,
             Err(error) => return Some(error.to_string()),
@@ -76,7 +74,7 @@ impl RecoveryHandler {
     }
 
     async fn propose(&self, step: Step) -> Result<Response<CommitResponse>, Status> {
-        let Some(group) = self.driver.restorer.replicas.controller().filter(Group::is_leader) else {
+        let Some(group) = self.context.replicas.controller().filter(Group::is_leader) else {
             audit::outcome(audit::REDIRECTED);
             return Ok(Response::new(CommitResponse::default()));
         };
@@ -93,8 +91,8 @@ impl RecoveryService for RecoveryHandler {
             Some(source) => Some(self.check_backup(source).await?),
             None => None,
         };
-        let replicas = &self.driver.restorer.replicas;
-        let mut topology = self.driver.restorer.topology.current();
+        let replicas = &self.context.replicas;
+        let mut topology = self.context.topology.current();
         // The cache is not updated from a controller replica that has no leader, so the replica may be newer.
         if let Some(machine) = replicas.controller().map(|group| group.machine())
             && machine.registry().revision > topology.registry.revision
@@ -172,15 +170,15 @@ impl RecoveryService for RecoveryHandler {
     async fn step(&self, request: Request<StepRequest>) -> Result<Response<StepResponse>, Status> {
         let StepRequest { gid, incarnation, step } = request.into_inner();
         let respond = |reply, copies| Ok(Response::new(StepResponse { reply: Some(reply), copies }));
-        let restorer = &self.driver.restorer;
-        let group = restorer.replicas.shard_group(GroupId(gid));
+        let group = self.context.replicas.shard_group(GroupId(gid));
         let Some(group) = group.filter(|group| group.id().incarnation.get() == incarnation) else {
             return respond(wrong_leader(GroupId(gid), None), Default::default());
         };
         let step = decode_strict::<RecoveryStep>(step)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         // An unexpected step would stop the group's moves for good, so the controller must have recorded it.
-        if restorer.topology.current().registry.active_recovery().is_none_or(|it| it.id != step.recovery) {
+        if self.context.topology.current().registry.active_recovery().is_none_or(|it| it.id != step.recovery)
+        {
             let message = format!("this node does not know recovery {} to be in progress", step.recovery);
             return respond(Reply::refused(Code::NotReady, message), Default::default());
         }
