@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::Result;
 use flotilla_client::rpc::with_timeout;
+use flotilla_cloud_migration::RestorePhase;
 use flotilla_env::duration::format_time_millis;
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
 use serde_json::json;
@@ -225,7 +226,7 @@ fn report_result(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgre
     if request.abandon {
         return output::line("restore abandoned; the cluster is empty and serving requests");
     }
-    if last.phase == "already restored" {
+    if last.phase == RestorePhase::AlreadyRestored.name() {
         return output::line("this backup was already restored; the cluster is serving requests");
     }
     output::line(format!(

@@ -42,9 +42,11 @@
 
 mod apply;
 pub mod progress;
+mod restore_phase;
 pub mod store;
 pub mod tasks;
 
 pub use apply::{ApplyResult, apply};
 pub use flotilla_messages::migration::*;
+pub use restore_phase::RestorePhase;
 pub use store::{ClusterInfo, JobStore};

@@ -7,14 +7,15 @@ use flotilla_cloud_migration::file::{DumpFile, FileMeta};
 use flotilla_cloud_migration::job::Job;
 use flotilla_dump::{Codec, DumpWriter, FORMAT, FileHeader, Position, ShardMetadata};
 use flotilla_env::RateLimiter;
+use flotilla_node_data::backup_rows::{WriteRowsError, write_rows};
 use flotilla_objstore::{BackupKey, EncryptingWriter, with_cpu_permit};
 use flotilla_raft_store::{DiskPressure, DiskSpace, ExportCheckpoint, File as DiskFile, OpenMode};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::export::ShardExportInfo;
-use flotilla_types::{EngineError, ShardId};
+use flotilla_types::ShardId;
 use tokio_util::sync::CancellationToken;
 
-use super::dumper::{DumpError, run_blocking, to_row_ref};
+use super::dumper::{DumpError, run_blocking};
 use super::metrics::MigrationMetrics;
 use super::staging::StagingArea;
 
@@ -110,17 +111,8 @@ impl DumpFileWriter {
     // Writes about `bytes_max` bytes of rows, starting where the previous step ended.
     fn step(mut self, bytes_max: u64) -> Result<StepOutcome, StepError> {
         let bytes_before = self.writer.raw_bytes();
-        let checkpoint = self.checkpoint.clone();
-        let resume_at = checkpoint.read(|machine, rows| {
-            for row in machine.export(rows, self.shard, &self.next_position, &self.end_position) {
-                let row = row?;
-                if self.writer.raw_bytes() - bytes_before >= bytes_max {
-                    return Ok(Some(row.position()));
-                }
-                self.writer.push(to_row_ref(&row))?;
-            }
-            Ok::<_, StepError>(None)
-        })?;
+        let Self { checkpoint, shard, writer, next_position, end_position } = &mut self;
+        let resume_at = write_rows(checkpoint, *shard, next_position, end_position, bytes_max, writer)?;
         let bytes = self.writer.raw_bytes() - bytes_before;
         let Some(next) = resume_at else { return self.finish(bytes) };
         self.next_position = next;
@@ -168,7 +160,7 @@ pub(super) enum StepError {
     #[error(transparent)]
     Dump(#[from] flotilla_dump::DumpError),
     #[error(transparent)]
-    Engine(#[from] EngineError),
+    Rows(#[from] WriteRowsError),
     #[error("cannot write the dump file")]
     Io(#[from] io::Error),
 }

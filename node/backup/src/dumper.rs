@@ -12,15 +12,13 @@ use flotilla_cloud_migration::command::FilePlan;
 use flotilla_cloud_migration::file::{DumpFile, FileMeta};
 use flotilla_cloud_migration::job::{Job, JobFreeze};
 use flotilla_cloud_migration::limits::FILES_MAX;
-use flotilla_dump::{RowKind, RowRef};
+use flotilla_node_data::backup_rows::split_shard;
 use flotilla_node_data::error::error_chain;
 use flotilla_objstore::{BackupKey, with_cpu_permit};
 use flotilla_raft_store::{ExportCheckpoint, Group, Role};
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::RowKind as KvRowKind;
-use flotilla_shardkv::export::{ExportRow, ShardExportInfo};
+use flotilla_types::GroupId;
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{EngineError, GroupId};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -256,48 +254,6 @@ fn verify_freeze(job: &Job, gid: GroupId, freeze: JobFreeze, machine: &ShardKv) 
     Ok(())
 }
 
-// Splits a shard at row boundaries into files of about equal size. The last file takes the remaining rows, so
-// those are not scanned, and a shard that fits into one file is not scanned at all.
-fn split_shard(
-    checkpoint: &ExportCheckpoint<ShardKv>,
-    exported: ShardExportInfo,
-    file_count: u64,
-) -> Result<Vec<FilePlan>, EngineError> {
-    let ShardExportInfo { shard, bytes, .. } = exported;
-    let bytes_per_file = bytes.div_ceil(file_count).max(1);
-    let mut files = vec![FilePlan { shard: shard.get(), bytes, ..FilePlan::default() }];
-    if file_count == 1 {
-        return Ok(files);
-    }
-    let mut current_bytes = 0;
-    checkpoint.read(|machine, rows| {
-        for row in machine.export(rows, shard, b"", b"") {
-            let row = row?;
-            if current_bytes >= bytes_per_file {
-                let last = files.last_mut().expect("the plan starts with one file");
-                let begin = bytes::Bytes::from(row.position());
-                let file_number = last.file_number + 1;
-                let remaining = last.bytes.saturating_sub(current_bytes);
-                last.end = begin.clone();
-                last.bytes = current_bytes;
-                files.push(FilePlan {
-                    shard: shard.get(),
-                    file_number,
-                    begin,
-                    bytes: remaining,
-                    ..FilePlan::default()
-                });
-                current_bytes = 0;
-                if files.len() as u64 == file_count {
-                    break;
-                }
-            }
-            current_bytes += (row.key.len() + row.value.len()) as u64;
-        }
-        Ok(files)
-    })
-}
-
 /// Returns the number of files for a shard of `bytes`. It is limited, so that a job stays within
 /// [`FILES_MAX`] however large its `shards` are.
 fn file_count(bytes: u64, file_bytes: u64, shards: u32) -> u64 {
@@ -313,15 +269,6 @@ fn verify_identical(index: u32, first: &FileMeta, second: &FileMeta) -> Result<(
         () if first.blake3 != second.blake3 => mismatch("digest"),
         () => Ok(()),
     }
-}
-
-pub(crate) fn to_row_ref(row: &ExportRow) -> RowRef<'_> {
-    let kind = match row.kind {
-        KvRowKind::Data => RowKind::Data,
-        KvRowKind::Session => RowKind::Session,
-    };
-    let ExportRow { key, version, expires_at_ms, value, .. } = row;
-    RowRef { kind, key, version: *version, expires_at_ms: *expires_at_ms, value_type: row.value_type, value }
 }
 
 /// Runs `work` on Tokio's blocking pool. On a current-thread runtime, as in the simulator, runs it inline so

@@ -30,10 +30,12 @@
 //! | [`status`] | the node's status and readiness |
 //! | [`load`] | measures the request rate of each shard |
 //! | [`links`] | finds broken links to other nodes, and relays calls around them |
+//! | [`backup_rows`] | the loops over rows of backups and restores, which must be optimised |
 //! | `clock` | reports clock jumps and resets the shards' time |
 //!
 //! The services and tasks of all node crates share one [`NodeContext`].
 
+pub mod backup_rows;
 mod clock;
 pub mod code_probe;
 mod context;

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use flotilla_cloud_migration::command::{Kind, RestoreAction};
 use flotilla_cloud_migration::restore::{Promotion, StandbyAction, StandbyStep};
-use flotilla_cloud_migration::{JobFailure, RestoreOutcome, RestoreRecord, Standby, StandbyBase};
+use flotilla_cloud_migration::{
+    JobFailure, RestoreOutcome, RestorePhase, RestoreRecord, Standby, StandbyBase,
+};
 use flotilla_dump::{Base, Point};
 use flotilla_env::duration::format_time_millis;
 use flotilla_objstore::{ObjstoreError, RequestOptions, RestorableRange, Target};
@@ -14,10 +16,10 @@ use flotilla_proto::ctrl_v1::AccessRules;
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
 use tokio::time::{Instant, sleep};
 
-use super::driver::ProgressReporter;
 use super::importer::Importer;
-use super::steps::{propose, propose_step, wait_for_config};
-use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, users};
+use super::progress::ProgressReporter;
+use super::steps::{self, latest, propose};
+use super::{RestoreError, location, users};
 use crate::BackupContext;
 use crate::target::{FAIL_FAST, RequestedLocation, open_location};
 
@@ -46,8 +48,9 @@ pub(super) fn open(
     Ok(open_location(&context.env, &location, options)?)
 }
 
-/// Returns whether `target` holds a continuous backup. One that cannot be listed does not.
-pub(super) async fn exists(target: &Target) -> Result<bool, RestoreError> {
+/// Returns whether `request` names a continuous backup. A location that cannot be listed holds none.
+pub(super) async fn exists(context: &BackupContext, request: &RunRequest) -> Result<bool, RestoreError> {
+    let target = open_location(&context.env, &location(request), RequestOptions::default())?;
     match target.list_objects(Base::PREFIX).await {
         Err(error) if error.is_retryable() => Err(error.into()),
         listed => Ok(listed.is_ok_and(|bases| !bases.is_empty())),
@@ -96,13 +99,9 @@ pub(super) async fn restore(
     let stop_point = if follow { 0 } else { point.number };
     let wanted = Standby { credentials, follows: follow, at_ms, base, stop_point, ..Standby::default() };
     let id = context.env.random.next_u64().max(1);
-    // In any other case the controller resumes the restore, or says which one is in the way.
-    if latest(context).await?.is_none_or(|record| record.outcome() == RestoreOutcome::Abandoned) {
-        importer(context, id, 0).await?.check_groups_empty().await?;
-    }
     let standby = Some(Box::new(wanted.clone()));
     let action = RestoreAction { restore: id, url: url.clone(), source, standby, ..RestoreAction::default() };
-    let was_published = propose_step(context, action).await?.count > 0;
+    let was_published = steps::open(context, action).await?.is_published;
     if follow && was_published {
         return Err(RestoreError::Refused(
             "this standby was promoted; follow with an empty cluster".to_owned(),
@@ -115,7 +114,7 @@ pub(super) async fn restore(
         // Loading the base may have taken hours.
         let (_, newest) = Box::pin(target.find_point(None)).await?;
         wait(context, id, Some(&newest), reporter).await?;
-        return Ok(RestoreProgress { phase: "following".to_owned(), done: true, ..reporter.current() });
+        return Ok(reporter.done(RestorePhase::Following));
     }
     await_served(context, id, rules, reporter).await
 }
@@ -239,16 +238,12 @@ async fn await_served(
     reporter: &ProgressReporter,
 ) -> Result<RestoreProgress, RestoreError> {
     let config = wait(context, id, None, reporter).await?.config;
-    Box::pin(importer(context, id, config).await?.await_served()).await?;
+    let importer = Importer::new(context, id, config).await?;
     if rules.is_none() {
         let own = context.controller.get_access().await.ok().and_then(|response| response.rules);
         rules = own.filter(|rules| !rules.users.is_empty());
     }
-    let mut done = RestoreProgress { phase: "done".to_owned(), done: true, ..reporter.current() };
-    if let Some(rules) = &rules {
-        done.notes = users::notes(context, rules).await;
-    }
-    Ok(done)
+    Box::pin(steps::finish(&importer, rules, reporter.done(RestorePhase::Done))).await
 }
 
 /// Reports the progress of restore `id` until it holds `point` or is published.
@@ -263,7 +258,7 @@ async fn wait(
     loop {
         let record = latest(context).await?.filter(|record| record.id == id).ok_or_else(abandoned)?;
         let standby = record.standby.clone().unwrap_or_default();
-        let is_connected = reporter.replace(progress(&standby)).await;
+        reporter.update(|shown| *shown = progress(&standby)).await;
         let is_reached = point.is_some_and(|point| standby.has_reached(point.chain, point.number));
         match (record.outcome(), standby.failure) {
             (RestoreOutcome::Abandoned, None) => return Err(abandoned()),
@@ -275,7 +270,7 @@ async fn wait(
                 let advice = "the cluster keeps trying: see `flotilla status`";
                 return Err(with_advice(failure, advice));
             }
-            _ if !is_connected => return Err(ObjstoreError::Cancelled.into()),
+            _ if !reporter.is_connected() => return Err(ObjstoreError::Cancelled.into()),
             (_, Some(_)) => {}
             (_, None) => working_at = Instant::now(),
         }
@@ -285,12 +280,12 @@ async fn wait(
 
 fn progress(standby: &Standby) -> RestoreProgress {
     let phase = match standby.base_loaded {
-        false => "base",
-        true if standby.is_complete() => "publish",
-        true => "increments",
+        false => RestorePhase::Base,
+        true if standby.is_complete() => RestorePhase::Publish,
+        true => RestorePhase::Increments,
     };
     RestoreProgress {
-        phase: phase.to_owned(),
+        phase: phase.name().to_owned(),
         bytes: standby.base_bytes,
         bytes_total: standby.base.bytes,
         point_ms: standby.point_ms,
@@ -324,24 +319,6 @@ async fn find_point(target: &Target, at_ms: u64) -> Result<(Base, Point), Objsto
         format_time_millis(at_ms),
         ranges.join(", or ")
     )))
-}
-
-async fn importer(context: &BackupContext, id: u64, config_min: u64) -> Result<Importer, RestoreError> {
-    let config = wait_for_config(context, config_min).await?;
-    Ok(Importer { context: context.clone(), id, config, dumped_shards: 0 })
-}
-
-async fn latest(context: &BackupContext) -> Result<Option<RestoreRecord>, RestoreError> {
-    let mut attempt = 0;
-    loop {
-        attempt += 1;
-        match Box::pin(context.job_client.latest_restore()).await {
-            Err(_) if attempt < ATTEMPTS_MAX => {
-                sleep(BACKOFF.delay_after(attempt, &*context.env.random)).await
-            }
-            result => return Ok(result?),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -12,8 +12,6 @@ use flotilla_cloud_migration::restore::{StagedPoint, StandbyAction, StandbyStep}
 use flotilla_cloud_migration::{RestoreRecord, Standby};
 use flotilla_dump::{Base, ManifestAccess, Point};
 use flotilla_objstore::{ObjstoreError, RequestOptions, Target};
-use flotilla_proto::restore_v1::RunRequest;
-use flotilla_proto::restore_v1::step_request::Step;
 use flotilla_raft_store::Group;
 use flotilla_shardkv::api::restore::{FollowStep, base_id};
 use flotilla_types::ShardConfig;
@@ -25,14 +23,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
 use super::continuous::{check_base, open};
-use super::driver::{ProgressReporter, import_all_files};
+use super::dump::Dump;
 use super::importer::Importer;
-use super::readers::ReaderPool;
+use super::progress::ProgressReporter;
 use super::round::{Round, StandbyGroups};
-use super::steps::{RestoreRun, propose, wait_for_config};
+use super::steps::{open_groups, propose};
 use super::{RestoreError, users};
 use crate::BackupContext;
-use crate::target::FAIL_FAST;
+use crate::target::{FAIL_FAST, RequestedLocation, open_location};
 
 /// How often a node checks whether it has a restore to drive.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -129,9 +127,7 @@ impl Follower<'_> {
 
     async fn drive(&mut self) -> Result<(), RestoreError> {
         self.is_open = self.standby.revision > 0;
-        let config = wait_for_config(self.context, self.record.config).await?;
-        let importer =
-            Importer { context: self.context.clone(), id: self.record.id, config, dumped_shards: 0 };
+        let importer = Importer::new(self.context, self.record.id, self.record.config).await?;
         let groups = StandbyGroups { importer, reload_config: self.standby.reload_config };
         if self.config.num > self.record.config {
             for gid in groups.importer.groups() {
@@ -139,8 +135,8 @@ impl Follower<'_> {
             }
         }
         if !self.standby.base_loaded {
+            open_groups(&groups.importer, self.record.config).await?;
             for gid in groups.importer.groups() {
-                groups.importer.send_step(gid, Step::Open(self.record.config)).await?;
                 groups.send(gid, FollowStep::Reload(())).await?;
             }
             self.is_open = true;
@@ -165,33 +161,21 @@ impl Follower<'_> {
     async fn load_base(&self, groups: &StandbyGroups) -> Result<(), RestoreError> {
         let url = self.standby.base.url.clone();
         let credentials = self.standby.credentials.clone();
-        let target = open(self.context, &url, &credentials, RequestOptions::default())?;
+        let location = RequestedLocation { url: url.clone(), credentials, ..RequestedLocation::default() };
+        let target = open_location(&self.context.env, &location, RequestOptions::default())?;
         let manifest = target.get_base_manifest(&url).await?;
         self.check_source(&manifest.cluster)?;
         info!(
             event = "restore_started",
             url, "a restore started from a backup of cluster {}", manifest.cluster
         );
-        let importer = Importer {
-            context: self.context.clone(),
-            id: base_id(self.record.id, groups.reload_config),
-            config: groups.importer.config.clone(),
-            dumped_shards: manifest.shards,
-        };
-        let restore = RestoreRun::opened(importer, manifest);
-        let readers = ReaderPool::new(
-            restore.importer(),
-            RunRequest { url, credentials, ..RunRequest::default() },
-            &target,
-        );
+        let dump = Dump { location, target, manifest };
+        let importer =
+            Importer { id: base_id(self.record.id, groups.reload_config), ..groups.importer.clone() };
         let reporter = ProgressReporter::new(mpsc::channel(1).0);
-        let load = async {
-            import_all_files(&restore, &readers, &reporter).await?;
-            restore.verify().await.map(drop)
-        };
         tokio::select! {
             biased;
-            result = Box::pin(load) => result,
+            result = Box::pin(dump.load(&importer, &reporter)) => result.map(drop),
             result = self.record_progress(&reporter) => result,
         }
     }

@@ -1,36 +1,41 @@
-//! Restores a dump into an empty cluster, which may have any number of groups and shards.
+//! Restores a backup into an empty cluster, which may have any number of groups and shards.
 //!
 //! ```text
-//!   check the manifest --> open in the controller --> open in every group
-//!      --> import the files, several at a time --> count and compare
-//!      --> publish in the controller --> every group serves
-//!                       \--> or abandon: every group is empty again
+//!   check the backup --> open in the controller --> open in every group --> load the dump and verify it
+//!      --> add the increments, if there are any --> publish in the controller --> every group serves
+//!                                   \--> or abandon: every group is empty again
 //! ```
 //!
-//! The id of a restore is derived from the manifest, and each shard records which batches of which file it
-//! has imported. Repeating a restore, on any node, therefore resumes it. Nothing is served until every file
-//! has been verified and the cluster's contents match the manifest; then one controller command publishes all
-//! of it. A corrupt dump, or a cluster that is not empty, abandons the restore.
+//! Every step is idempotent, and each shard records which batches of which file it has imported, so a restore
+//! can resume on any node. Nothing is served until one controller command publishes all of it. A corrupt
+//! dump, or a cluster that is not empty, abandons the restore.
 //!
-//! Unlike a migration, a restore has no job owner. If the node that drives it fails, the operator repeats or
-//! abandons it.
+//! The *driver* is the node that takes the steps from opening the groups to publishing:
 //!
-//! * `service`: the gRPC service. `driver` runs one restore and streams its progress.
-//! * `steps`: opening, verifying, publishing and abandoning.
-//! * `users`: the backup's users and roles, which are added just before the restore is published.
-//! * `readers`: delegates large files to the leaders of the groups that import them.
-//! * `repartition` splits a file into batches by shard, and `importer` commits those batches.
-//! * `continuous` handles requests for a continuous backup. Such a restore is driven by the `follower` on the
-//!   controller's leader, which loads a dump as above, and sends increments in one `round` after another.
-//! * `refill` reuses those two to load single shards during a recovery from a lost quorum.
+//! * For a continuous backup, it is the `follower` on the controller's leader. The request only waits.
+//! * For a single dump, it is the node that has received the `request`. If that node fails, the CLI repeats
+//!   the request on another. The leader cannot take over, because in cluster version 1 the controller's
+//!   record of such a restore has neither the credentials' name nor the migration store's id. Nor can a dump
+//!   be recorded as a continuous backup without increments: a leader of release 0.1.0 would look for its
+//!   first point, and abandon the restore.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `service`, `request`, `continuous` | handle the requests, and report their `progress` |
+//! | `steps` | opens, publishes and abandons |
+//! | `dump` | loads a dump: the `readers` share its files, and the `importer` commits their batches |
+//! | `round` | stages and applies increments |
+//! | `users` | adds the backup's users and roles |
+//! | [`refill`] | loads single shards during a recovery from a lost quorum |
 
 mod continuous;
-mod driver;
+mod dump;
 pub mod follower;
 mod importer;
+mod progress;
 mod readers;
 pub mod refill;
-mod repartition;
+mod request;
 mod round;
 mod service;
 mod steps;
@@ -44,11 +49,15 @@ use flotilla_env::Backoff;
 use flotilla_node_data::replica::reconciler::ActionError;
 use flotilla_objstore::ObjstoreError;
 use flotilla_proto::migration_v1::ChangeCode;
+use flotilla_proto::restore_v1::RunRequest;
+use futures::future::BoxFuture;
+use tokio::time::sleep;
 
+use crate::BackupContext;
 use crate::job_client::JobRpcError;
+use crate::target::RequestedLocation;
 
 pub use service::RestoreHandler;
-pub use steps::RestoreRun;
 
 /// The maximum number of attempts at one step. It allows for leader elections and slow disks.
 const ATTEMPTS_MAX: u32 = 12;
@@ -109,6 +118,11 @@ impl RestoreError {
         }
     }
 
+    /// Marks an error after which the restore stays open, so that it can resume.
+    fn left_open(self) -> Self {
+        if self.is_permanent() { self } else { Self::LeftOpen(self.into()) }
+    }
+
     /// Returns a machine-readable error code.
     pub fn code(&self) -> &str {
         match self {
@@ -157,6 +171,27 @@ impl From<JobRpcError> for RestoreError {
             }
         }
     }
+}
+
+/// Runs an idempotent `step`, and repeats it after a retryable error, for up to [`ATTEMPTS_MAX`] attempts.
+async fn retry<'a, T>(
+    context: &BackupContext,
+    step: impl Fn() -> BoxFuture<'a, Result<T, RestoreError>>,
+) -> Result<T, RestoreError> {
+    for attempt in 1..ATTEMPTS_MAX {
+        match step().await {
+            Err(error) if error.is_retryable() => {}
+            result => return result,
+        }
+        sleep(BACKOFF.delay_after(attempt, &*context.env.random)).await;
+    }
+    step().await
+}
+
+/// Returns the location of the backup that `request` names.
+fn location(request: &RunRequest) -> RequestedLocation {
+    let RunRequest { url, credentials, external_id, .. } = request.clone();
+    RequestedLocation { url, credentials, external_id }
 }
 
 #[cfg(test)]

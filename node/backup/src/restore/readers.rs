@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use flotilla_dump::ManifestFile;
 use flotilla_env::progress;
+use flotilla_node_data::backup_rows::FileBatcher;
 use flotilla_node_data::replica::reconciler::ActionError;
-use flotilla_objstore::Target;
 use flotilla_proto::restore_v1::{KeepAlive, ReadFileRequest, RunRequest};
 use flotilla_types::limits::{KEY_BYTES_MAX, SHARDS_MAX};
 use futures::{Stream, StreamExt, stream};
@@ -22,9 +22,9 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use super::RestoreError;
-use super::driver::location;
-use super::importer::Importer;
-use super::repartition::{BATCHING_VERSION, Repartitioner};
+use super::dump::Dump;
+use super::importer::{FileImport, Importer};
+use super::location;
 use crate::BackupContext;
 use crate::target;
 use flotilla_node_data::limits::restore_files;
@@ -49,8 +49,7 @@ const FAILURE_COOLDOWN: Duration = Duration::from_secs(30);
 /// The nodes that read files for one driver, including the driver's own node.
 pub(super) struct ReaderPool<'r> {
     importer: &'r Importer,
-    dump: RunRequest,
-    target: &'r Target,
+    dump: &'r Dump,
     /// The state of each reader, by address.
     nodes: Mutex<BTreeMap<String, ReaderNode>>,
     delegated_files: AtomicU64,
@@ -62,9 +61,8 @@ struct ReaderNode {
 }
 
 impl<'r> ReaderPool<'r> {
-    /// Creates a pool for the dump that `dump` names. `target` is that dump's location, opened on this node.
-    pub fn new(importer: &'r Importer, dump: RunRequest, target: &'r Target) -> Self {
-        Self { importer, dump, target, nodes: Mutex::default(), delegated_files: AtomicU64::new(0) }
+    pub fn new(importer: &'r Importer, dump: &'r Dump) -> Self {
+        Self { importer, dump, nodes: Mutex::default(), delegated_files: AtomicU64::new(0) }
     }
 
     /// Returns the number of files that were delegated successfully.
@@ -80,24 +78,19 @@ impl<'r> ReaderPool<'r> {
     pub async fn import_file(&self, index: u32, file: &ManifestFile) -> Result<(), RestoreError> {
         let context = &self.importer.context;
         let is_large = file.raw_bytes / LARGE_FILE_SSTS_MIN >= context.options.settings.bulk_bytes_min as u64;
+        let begin = || FileImport::begin(self.importer, self.dump.manifest.shards, index, file);
         if is_large {
-            let Some(repartitioner) = Repartitioner::begin(self.importer, index, file).await? else {
-                return Ok(());
-            };
+            let Some(import) = begin().await? else { return Ok(()) };
             // `begin` has just queried the group, so its preferred address is the current leader.
-            if let Some(leader) =
-                repartitioner.main_group().and_then(|gid| context.peers.preferred_address(gid))
-            {
+            if let Some(leader) = context.peers.preferred_address(import.main_group()) {
                 self.delegate(&leader, index, file).await;
             }
         }
-        let Some(repartitioner) = Repartitioner::begin(self.importer, index, file).await? else {
-            return Ok(());
-        };
+        let Some(import) = begin().await? else { return Ok(()) };
         let _permit = self
             .acquire_permits(&context.identity.peer_address, if is_large { LARGE_FILE_PERMITS } else { 1 })
             .await;
-        repartitioner.import(|| self.target.read_file(file)).await
+        import.run(&self.dump.target).await
     }
 
     async fn acquire_permits(&self, address: &str, count: u32) -> OwnedSemaphorePermit {
@@ -132,12 +125,13 @@ impl<'r> ReaderPool<'r> {
     }
 
     async fn request_read(&self, address: &str, index: u32, file: &ManifestFile) -> Result<(), ActionError> {
+        let target::RequestedLocation { url, credentials, external_id } = self.dump.location.clone();
         let request = ReadFileRequest {
-            dump: Some(self.dump.clone()),
+            dump: Some(RunRequest { url, credentials, external_id, ..RunRequest::default() }),
             restore: self.importer.id,
             config: self.importer.config.num,
-            batching_version: BATCHING_VERSION.into(),
-            shards: self.importer.dumped_shards,
+            batching_version: FileBatcher::VERSION.into(),
+            shards: self.dump.manifest.shards,
             index,
             file: file.to_json().into(),
         };
@@ -193,10 +187,11 @@ async fn import_delegated_file(
     request: ReadFileRequest,
 ) -> Result<(), RestoreError> {
     let ReadFileRequest { dump, restore, config: num, batching_version, shards, index, file } = request;
-    if batching_version != u32::from(BATCHING_VERSION) || shards > SHARDS_MAX {
+    if batching_version != u32::from(FileBatcher::VERSION) || shards > SHARDS_MAX {
         let message = format!(
             "unsupported batching version {batching_version} or shard count {shards}: this node supports \
-             version {BATCHING_VERSION} and at most {SHARDS_MAX} shards"
+             version {} and at most {SHARDS_MAX} shards",
+            FileBatcher::VERSION
         );
         return Err(RestoreError::Refused(message));
     }
@@ -217,11 +212,11 @@ async fn import_delegated_file(
             config.num
         )));
     }
-    let importer = Importer { context: context.clone(), id: restore, config, dumped_shards: shards };
+    let importer = Importer { context: context.clone(), id: restore, config };
     // This fails unless the restore is open, so no other request can make the node contact an object store.
-    let Some(repartitioner) = Repartitioner::begin(&importer, index, &file).await? else { return Ok(()) };
+    let Some(import) = FileImport::begin(&importer, shards, index, &file).await? else { return Ok(()) };
     // Fail fast: the driver falls back to reading the file itself, with the full retry policy.
     let target =
         target::open_location(&context.env, &location(&dump.unwrap_or_default()), target::FAIL_FAST)?;
-    repartitioner.import(|| target.read_file(&file)).await
+    import.run(&target).await
 }

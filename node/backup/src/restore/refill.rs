@@ -1,15 +1,14 @@
 //! Loads some shards from a backup during a recovery from a lost quorum, while the other shards serve.
 
 use flotilla_dump::Manifest;
-use flotilla_objstore::{ObjstoreError, RequestOptions, Target};
+use flotilla_objstore::RequestOptions;
 use flotilla_proto::ctrl_v1::RefillSource;
-use flotilla_proto::restore_v1::RunRequest;
 use flotilla_shardkv::export::overlapping_shards;
 use flotilla_types::{ShardConfig, ShardId};
 
-use super::importer::Importer;
-use super::repartition::Repartitioner;
-use super::{RestoreError, driver};
+use super::RestoreError;
+use super::dump::Dump;
+use super::importer::{FileImport, Importer};
 use crate::BackupContext;
 use crate::target;
 
@@ -18,7 +17,7 @@ use crate::target;
 /// # Errors
 /// Fails if the backup is incomplete or cannot be read.
 pub async fn check_backup(context: &BackupContext, source: &RefillSource) -> Result<Manifest, RestoreError> {
-    let (target, manifest) = open(context, source, target::FAIL_FAST).await?;
+    let Dump { target, manifest, .. } = open(context, source, target::FAIL_FAST).await?;
     target.check_lengths(&manifest).await?;
     Ok(manifest)
 }
@@ -33,7 +32,7 @@ pub async fn verify(
     shards: &[u32],
     shard_count: u32,
 ) -> Result<(), RestoreError> {
-    let (target, manifest) = open(context, source, RequestOptions::default()).await?;
+    let Dump { target, manifest, .. } = open(context, source, RequestOptions::default()).await?;
     for file in &manifest.files {
         let mut targets = overlapping_shards(ShardId(file.shard), manifest.shards, shard_count);
         if targets.any(|shard| shards.contains(&shard.get())) {
@@ -54,12 +53,11 @@ pub async fn import(
     source: &RefillSource,
     config: ShardConfig,
 ) -> Result<(), RestoreError> {
-    let (target, manifest) = open(context, source, RequestOptions::default()).await?;
-    let importer =
-        Importer { context: context.clone(), id: config.num, config, dumped_shards: manifest.shards };
+    let Dump { target, manifest, .. } = open(context, source, RequestOptions::default()).await?;
+    let importer = Importer { context: context.clone(), id: config.num, config };
     for (file, index) in manifest.files.iter().zip(0..) {
-        if let Some(repartitioner) = Repartitioner::begin(&importer, index, file).await? {
-            Box::pin(repartitioner.import(|| target.read_file(file))).await?;
+        if let Some(import) = FileImport::begin(&importer, manifest.shards, index, file).await? {
+            Box::pin(import.run(&target)).await?;
         }
     }
     Ok(())
@@ -69,13 +67,7 @@ async fn open(
     context: &BackupContext,
     source: &RefillSource,
     options: RequestOptions,
-) -> Result<(Target, Manifest), RestoreError> {
+) -> Result<Dump, RestoreError> {
     let RefillSource { url, credentials, external_id } = source.clone();
-    let request = RunRequest { url, credentials, external_id, ..RunRequest::default() };
-    let target = target::open_location(&context.env, &driver::location(&request), options)?;
-    let manifest = target.get_manifest().await.map_err(|error| match error {
-        ObjstoreError::NotFound { .. } => RestoreError::NoManifest(request.url),
-        other => other.into(),
-    })?;
-    Ok((target, manifest))
+    Dump::open(context, target::RequestedLocation { url, credentials, external_id }, options).await
 }

@@ -1,32 +1,20 @@
 //! Stages increments in the groups and applies them. `shardkv/src/standby.rs` describes the protocol.
-//!
-//! One batch has rows for any shards of a group, so a small round takes two log entries per group, whatever
-//! the numbers of shards. A round has one sender and is never resumed, so batch boundaries are arbitrary.
 
-use std::collections::BTreeMap;
-
-use flotilla_dump::{Point, ShardMetadata, ShardRows};
+use flotilla_dump::Point;
 use flotilla_env::memory::Share;
 use flotilla_env::resource::{Permit, Resource};
+use flotilla_node_data::backup_rows::{RoundBatcher, encode_follow};
+use flotilla_node_data::limits::restore_files;
 use flotilla_objstore::Target;
-use flotilla_proto::kv_v1::Row;
 use flotilla_proto::restore_v1::step_request::Step;
-use flotilla_shardkv::api::restore::{FollowRestore, FollowStep, RestoreRows, StagedBatch};
-use flotilla_shardkv::export::{overlapping_shards, shard_of_row};
+use flotilla_shardkv::api::restore::{FollowRestore, FollowStep};
+use flotilla_types::GroupId;
 use flotilla_types::shares::UNMETERED;
-use flotilla_types::{GroupId, ShardId};
 use futures::future::try_join_all;
-use prost::Message;
 
 use super::RestoreError;
 use super::importer::Importer;
-use super::repartition::empty_batch;
-use flotilla_node_data::limits::restore_files;
 
-/// The size at which a group's batch is sent. Applying it takes a lookup for each row.
-const BATCH_BYTES: usize = 2 << 20;
-/// The size of all groups' batches at which they are sent.
-const BUFFERED_BYTES_MAX: usize = 8 << 20;
 /// The memory that reading a full object takes: its bytes as stored, decrypted and decompressed.
 const OBJECT_MEMORY_BYTES: usize = 24 << 20;
 
@@ -41,8 +29,7 @@ impl StandbyGroups {
     pub(super) async fn send(&self, gid: GroupId, step: FollowStep) -> Result<u64, RestoreError> {
         let command =
             FollowRestore { restore: self.importer.id, reload_config: self.reload_config, step: Some(step) };
-        let step = Step::Follow(command.encode_to_vec().into());
-        drop(command);
+        let step = Step::Follow(encode_follow(command));
         Ok(Box::pin(self.importer.send_step(gid, step)).await?.batches)
     }
 
@@ -56,27 +43,15 @@ impl StandbyGroups {
     }
 }
 
-/// The batch that is being filled for one group.
-#[derive(Default)]
-struct GroupBuffer {
-    sent_batches: u64,
-    parts: Vec<RestoreRows>,
-    bytes: usize,
-}
-
 /// A round that is being staged.
 pub(super) struct Round<'g> {
     groups: &'g StandbyGroups,
-    number: u64,
-    buffers: BTreeMap<GroupId, GroupBuffer>,
-    buffered_bytes: usize,
-    /// For each shard, the index in its group's buffer of the part that takes the current source's rows.
-    open_parts: BTreeMap<ShardId, usize>,
+    batcher: RoundBatcher<'g>,
 }
 
 impl<'g> Round<'g> {
     pub(super) fn new(groups: &'g StandbyGroups, number: u64) -> Self {
-        Self { groups, number, buffers: BTreeMap::new(), buffered_bytes: 0, open_parts: BTreeMap::new() }
+        Self { groups, batcher: RoundBatcher::new(&groups.importer.config, number) }
     }
 
     /// Adds the increments of consecutive points. Reads as many objects at a time as memory allows.
@@ -97,7 +72,8 @@ impl<'g> Round<'g> {
                 chunk.iter().map(|(point, object)| target.get_increment(point, object)).collect();
             for (index, pages) in try_join_all(reads).await?.into_iter().enumerate() {
                 for page in pages {
-                    self.add_page(chunk[index].0, page).await?;
+                    self.batcher.add_page(chunk[index].0, page);
+                    self.send_full_batches().await?;
                 }
             }
         }
@@ -107,68 +83,23 @@ impl<'g> Round<'g> {
     /// Adds the metadata of the last point for every shard, changed or not, and sends what is buffered.
     pub(super) async fn finish(mut self, last: &Point) -> Result<(), RestoreError> {
         for index in 0..last.shards.len() {
-            self.open_parts.clear();
-            for shard in self.target_shards(last, index as u32) {
-                self.add(shard, &last.shards[index], None).await?;
-            }
+            self.batcher.add_metadata(last, index as u32);
+            self.send_full_batches().await?;
         }
-        self.flush().await
+        self.send_batches().await
     }
 
-    fn target_shards(&self, point: &Point, source: u32) -> Vec<ShardId> {
-        overlapping_shards(ShardId(source), point.shards.len() as u32, self.groups.importer.shard_count())
-            .collect()
-    }
-
-    async fn add_page(&mut self, point: &Point, page: ShardRows) -> Result<(), RestoreError> {
-        // Reading the point and the object has checked the shard.
-        let source = &point.shards[page.shard as usize];
-        let overlapping = self.target_shards(point, page.shard);
-        self.open_parts.clear();
-        for row in page.rows {
-            if let Some(shard) = shard_of_row(&row, self.groups.importer.shard_count()) {
-                self.add(shard, source, Some(row)).await?;
-                continue;
-            }
-            for shard in &overlapping {
-                self.add(*shard, source, Some(row.clone())).await?;
-            }
+    async fn send_full_batches(&mut self) -> Result<(), RestoreError> {
+        while self.batcher.fill() {
+            self.send_batches().await?;
         }
         Ok(())
     }
 
-    async fn add(
-        &mut self,
-        shard: ShardId,
-        source: &ShardMetadata,
-        row: Option<Row>,
-    ) -> Result<(), RestoreError> {
-        let buffer = self.buffers.entry(self.groups.importer.config.owner(shard)).or_default();
-        let mut bytes = row.as_ref().map_or(0, |row| size_of::<Row>() + row.encoded_len());
-        let index = *self.open_parts.entry(shard).or_insert_with(|| {
-            bytes += size_of::<RestoreRows>();
-            buffer.parts.push(empty_batch(shard, source));
-            buffer.parts.len() - 1
-        });
-        buffer.parts[index].rows.extend(row);
-        buffer.bytes += bytes;
-        self.buffered_bytes += bytes;
-        if buffer.bytes >= BATCH_BYTES || self.buffered_bytes >= BUFFERED_BYTES_MAX {
-            self.flush().await?;
-        }
-        Ok(())
-    }
-
-    async fn flush(&mut self) -> Result<(), RestoreError> {
-        self.open_parts.clear();
-        self.buffered_bytes = 0;
+    async fn send_batches(&mut self) -> Result<(), RestoreError> {
         let mut sends = Vec::new();
-        for (gid, buffer) in self.buffers.iter_mut().filter(|(_, buffer)| !buffer.parts.is_empty()) {
-            let parts = std::mem::take(&mut buffer.parts);
-            let batch = StagedBatch { round: self.number, batch: buffer.sent_batches, parts };
-            sends.push(self.groups.send(*gid, FollowStep::Stage(batch)));
-            buffer.sent_batches += 1;
-            buffer.bytes = 0;
+        for (gid, batch) in self.batcher.take_batches() {
+            sends.push(self.groups.send(gid, FollowStep::Stage(batch)));
         }
         try_join_all(sends).await.map(drop)
     }
@@ -177,7 +108,8 @@ impl<'g> Round<'g> {
 /// Returns one permit for each object that may be read now, from 1 to `count_max`. The first also covers the
 /// batches. It never waits, because most objects are tiny and a cutover may be waiting for this one.
 fn acquire_objects(pool: &Resource, count_max: usize) -> Vec<Permit> {
-    let mut permits = vec![pool.force_acquire(UNMETERED, OBJECT_MEMORY_BYTES + BUFFERED_BYTES_MAX)];
+    let mut permits =
+        vec![pool.force_acquire(UNMETERED, OBJECT_MEMORY_BYTES + RoundBatcher::BUFFERED_BYTES_MAX)];
     permits.extend((1..count_max).map_while(|_| pool.try_acquire(UNMETERED, OBJECT_MEMORY_BYTES).ok()));
     permits
 }

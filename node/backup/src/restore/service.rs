@@ -3,9 +3,9 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use flotilla_dump::Sums;
+use flotilla_node_data::backup_rows::{checksum_rows, decode_batch, decode_follow, propose};
 use flotilla_node_data::error::error_chain;
-use flotilla_node_data::kv::reply::{applied_reply, read_refusal};
+use flotilla_node_data::kv::reply::read_refusal;
 use flotilla_proto::kv_v1::{Code, Command, Reply, command};
 use flotilla_proto::restore_v1::restore_service_server::RestoreService;
 use flotilla_proto::restore_v1::step_request::Step;
@@ -15,27 +15,20 @@ use flotilla_proto::restore_v1::{
 use flotilla_raft_store::Group;
 use flotilla_server::quota::{ClientQuota, Work};
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::restore::{FollowRestore, FollowStep, OpenRestore, RestoreState};
+use flotilla_shardkv::api::restore::{FollowStep, OpenRestore, RestoreState};
 use flotilla_shardkv::api::{Query, QueryResult};
-use flotilla_types::wire::decode_strict;
-use flotilla_types::{EngineError, GroupId, Reader, ShardId};
+use flotilla_types::{GroupId, ShardId};
 use futures::{Stream, StreamExt};
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::driver;
-use super::importer::decode_batch;
 use super::readers::{CONCURRENT_FILES_MAX, serve_read_file};
+use super::request;
 use crate::BackupContext;
 use crate::dumper;
 use flotilla_node_data::limits::restore_files;
 
-/// Bytes of rows checksummed in one RPC.
-const PAGE_BYTES: usize = 16 << 20;
-/// The fixed cost of reading a row, expressed in bytes. It keeps a page of small rows within the RPC timeout,
-/// even while all groups compute checksums at once.
-const ROW_OVERHEAD_BYTES: usize = 256;
 /// The maximum number of restores that this node drives concurrently. Any client can start one, and each
 /// holds an object store client and a manifest in memory, even after its client has disconnected.
 const CONCURRENT_RESTORES_MAX: usize = 8;
@@ -96,7 +89,7 @@ impl RestoreService for RestoreHandler {
             return Err(Status::resource_exhausted(message));
         }
         flotilla_server::auth::audit::outcome("STARTED");
-        let progress = driver::start(self.context.clone(), request, permit);
+        let progress = request::start(self.context.clone(), request, permit);
         Ok(Response::new(Box::pin(ReceiverStream::new(progress).map(Ok))))
     }
 
@@ -150,8 +143,7 @@ async fn apply_step(group: &Group<ShardKv>, request: StepRequest) -> Result<Step
             ));
         }
         Step::Follow(bytes) => {
-            let invalid = |error| Reply::refused(Code::Invalid, format!("cannot decode the step: {error}"));
-            let follow = decode_strict::<FollowRestore>(bytes).map_err(invalid)?;
+            let follow = decode_follow(bytes)?;
             if let Some(FollowStep::Stage(_)) = follow.step
                 && let Some(refusal) = flotilla_node_data::disk::bulk_refusal(group)
             {
@@ -166,7 +158,7 @@ async fn apply_step(group: &Group<ShardKv>, request: StepRequest) -> Result<Step
             decode_batch(restore, rows)?
         }
     };
-    let reply = applied_reply(group.id().gid, group.propose_bulk(command).await);
+    let reply = propose(group, command).await;
     if reply.code() == Code::Ok {
         Ok(StepResponse { batches: reply.version, ..ok_response() })
     } else {
@@ -226,30 +218,6 @@ async fn checksum_page(
     let (sums, next) = checksum.await?;
     let sums = bytes::Bytes::copy_from_slice(&sums.to_bytes());
     Ok(StepResponse { sums, next, ..ok_response() })
-}
-
-fn checksum_rows(
-    machine: &ShardKv,
-    rows: &dyn Reader,
-    page: ChecksumCursor,
-) -> Result<(Sums, Option<ChecksumCursor>), EngineError> {
-    let mut sums = Sums::default();
-    let mut bytes = 0;
-    for exported in
-        machine.exportable_shards().into_iter().filter(|exported| exported.shard.get() >= page.shard)
-    {
-        let shard = exported.shard.get();
-        let from = if shard == page.shard { &page.from[..] } else { b"" };
-        for row in machine.export(rows, exported.shard, from, b"") {
-            let row = row?;
-            if bytes >= PAGE_BYTES {
-                return Ok((sums, Some(ChecksumCursor { shard, from: row.position().into() })));
-            }
-            bytes += ROW_OVERHEAD_BYTES + row.key.len() + row.value.len();
-            sums.add_row(dumper::to_row_ref(&row));
-        }
-    }
-    Ok((sums, None))
 }
 
 fn ok_response() -> StepResponse {

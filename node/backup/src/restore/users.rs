@@ -9,9 +9,8 @@ use flotilla_objstore::ObjstoreError;
 use flotilla_proto::ctrl_v1::access::{Change, User, UserState};
 use flotilla_proto::ctrl_v1::{AccessRules, Code};
 use flotilla_types::wire::decode_strict;
-use tokio::time::sleep;
 
-use super::{ATTEMPTS_MAX, BACKOFF, RestoreError};
+use super::{RestoreError, retry};
 use crate::BackupContext;
 
 /// The number of names after which a note abbreviates its list.
@@ -36,21 +35,12 @@ pub fn rules_of(access: Option<&ManifestAccess>) -> Result<Option<AccessRules>, 
 /// Fails if the controller is unreachable, if the rules are invalid, or if the result would exceed a limit.
 pub async fn import(context: &BackupContext, rules: &AccessRules) -> Result<(), RestoreError> {
     let change = Change::ImportRules(rules.clone()).into();
-    let mut attempt = 0;
-    let response = loop {
-        attempt += 1;
-        match context.controller.change_access(&change).await {
-            Ok(response) => break response,
-            Err(_) if attempt < ATTEMPTS_MAX => {
-                sleep(BACKOFF.delay_after(attempt, &*context.env.random)).await
-            }
-            Err(status) => {
-                return Err(
-                    ActionError(format!("the controller is unreachable: {}", status.message())).into()
-                );
-            }
-        }
+    let send = || async {
+        let response = context.controller.change_access(&change).await;
+        Ok(response
+            .map_err(|status| ActionError(format!("the controller is unreachable: {}", status.message())))?)
     };
+    let response = retry(context, || Box::pin(send())).await?;
     match response.code() {
         Code::Ok => Ok(()),
         Code::TooMany => Err(RestoreError::TooManyUsers(response.message)),

@@ -31,7 +31,7 @@ const PRODUCT: &[(&str, &str)] = &[
     ("gateway", "types env proto server client"),
     ("redis", "types env proto server client gateway"),
     ("dashboard", "types env proto server client admin gateway redis"),
-    ("node-data", "types env proto server client raft-store shardkv shardctrler cloud-migration"),
+    ("node-data", "types env proto server client raft-store shardkv shardctrler cloud-migration dump"),
     (
         "node-backup",
         "types env proto server client raft-store shardkv shardctrler cloud-migration dump objstore node-data",
