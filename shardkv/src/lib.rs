@@ -221,7 +221,7 @@ mod write_batch;
 mod write_stager;
 
 pub use actions::{Action, Outcome};
-pub use expiry::{is_deferral_refusal, is_expiry_conflict};
+pub use expiry::is_expiry_conflict;
 pub use feed::ChangedRows;
 pub use flotilla_messages::kv as api;
 pub use options::{KvLimits, Options};

@@ -432,6 +432,8 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     fn set_typed(&mut self, key: &Bytes, value_type: ValueType, to: Option<(Bytes, u64)>) -> Reply {
         let time_ms = self.batch.state.time_of(key);
         let staged = self.keys.get_mut(key).expect("callers stage the key first");
+        // Watchers would miss this change. Validation keeps keep-alives out of transactions.
+        assert!(!staged.is_kept_alive, "a write must not change a key that it has kept alive");
         if self.is_watched && staged.exists.is_none() && staged.location.is_expired(time_ms) {
             self.counter = self.counter.saturating_add(1);
             staged.expired_version = Some(self.counter);

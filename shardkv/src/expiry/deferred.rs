@@ -14,12 +14,13 @@ use flotilla_types::shares::{self, Account, Ledger, UNMETERED};
 use flotilla_types::wire::decode_strict;
 use flotilla_types::{EngineError, IndexedWriteBatch, Reader, Wire, shard_of_key};
 
+use crate::api::command::Write;
 use crate::api::op::{KeepAlive, Kind};
 use crate::api::{Code, Reply};
 use crate::rows::RowKey;
 use crate::state::GroupRow;
 use crate::state_machine::ShardKv;
-use crate::validate::ValidatedWrite;
+use crate::validate::{ValidatedWrite, validate_request};
 use crate::write_stager::WriteStager;
 
 /// The most keys with a deferred keep-alive, which users [share](shares). The thaw rewrites them all in one
@@ -27,8 +28,6 @@ use crate::write_stager::WriteStager;
 const KEYS_MAX: u64 = 8192;
 /// The largest such key, together with its value.
 const ROW_BYTES_MAX: usize = 1024;
-/// The start of the message of a refusal because of these limits.
-const REFUSAL_PREFIX: &str = "a keep-alive exceeds the limit during a freeze";
 
 /// The value of [`RowKey::DeferralLedger`].
 #[derive(prost::Message)]
@@ -45,12 +44,15 @@ impl DeferralLedger {
     }
 }
 
-/// Returns whether a frozen group has refused a keep-alive only because it exceeds a limit.
-pub fn is_deferral_refusal(reply: &Reply) -> bool {
-    reply.code() == Code::ReadOnly && reply.message.starts_with(REFUSAL_PREFIX)
-}
-
 impl ShardKv {
+    /// Returns whether `reply` refuses `write` only because of the limits on deferred keep-alives. Nothing
+    /// else makes a frozen group refuse a keep-alive that it may defer.
+    pub fn is_deferral_refusal(&self, write: &Write, reply: &Reply) -> bool {
+        reply.code() == Code::ReadOnly
+            && validate_request(write.clone(), self.options.shards)
+                .is_ok_and(|write| self.deferrable(&write).is_some())
+    }
+
     /// Returns whether the group has acknowledged keep-alives that the thaw has yet to apply.
     pub fn has_deferred_keep_alives(&self) -> bool {
         self.group.deferred_keep_alives != 0
@@ -85,7 +87,8 @@ impl ShardKv {
             return Ok(None);
         };
         let reply = self.read_only_reply();
-        let message = format!("{REFUSAL_PREFIX}, which is {limit}; {}", reply.message);
+        let message =
+            format!("a keep-alive exceeds the limit during a freeze, which is {limit}; {}", reply.message);
         Ok(Some(Reply { message, ..reply }))
     }
 

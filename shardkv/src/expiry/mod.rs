@@ -102,7 +102,6 @@ mod visibility;
 
 pub(crate) use deadlines::Deadlines;
 pub use deadlines::is_expiry_conflict;
-pub use deferred::is_deferral_refusal;
 pub(crate) use removal::ExpiryBudget;
 pub(crate) use visibility::Visibility;
 

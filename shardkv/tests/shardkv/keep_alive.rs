@@ -1,12 +1,12 @@
 //! A keep-alive changes only a key's expiry time, and every copy of the key gets that change.
 
+use flotilla_shardkv::KvLimits;
 use flotilla_shardkv::api::command::{Kind, Write};
 use flotilla_shardkv::api::freeze::{Freeze, SetFence, Thaw};
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::Condition;
-use flotilla_shardkv::api::{Code, Command, Op, Query, QueryResult, WriteId};
+use flotilla_shardkv::api::{Code, Command, Op, Query, QueryResult, Reply, WriteId};
 use flotilla_shardkv::rows::RowKey;
-use flotilla_shardkv::{KvLimits, is_deferral_refusal};
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
 use flotilla_shardkv_testkit::cluster::{atomic, expire, get, keep_alive, put};
 use flotilla_types::shares::{Account, UNMETERED};
@@ -30,6 +30,7 @@ fn keep_alive_only_extends_a_ttl_and_watchers_see_only_the_expiry() {
         (keep_alive(b"permanent", 10, 0), Code::Ok, 2, 0),
         (keep_alive(b"k", 0, 0), Code::Invalid, 0, 0),
         (atomic(vec![keep_alive(b"k", 900, 0)]), Code::Invalid, 0, 0),
+        (atomic(vec![keep_alive(b"k", 9000, 0), put(b"k", b"hidden", 0)]), Code::Invalid, 0, 0),
     ] {
         let reply = shard.run(op.clone());
         assert_eq!((reply.code(), reply.version, reply.ttl_ms), (code, version, ttl_ms), "{op:?}");
@@ -132,8 +133,17 @@ fn keep_alive_with_a_version_succeeds_during_a_freeze_and_is_applied_by_the_last
         let reply = shard.run(op.clone());
         assert_eq!((reply.code(), reply.ttl_ms), (code, ttl_ms), "{op:?}");
     }
-    assert!(is_deferral_refusal(&shard.run(keep_alive(b"l", 900, 2))));
-    assert!(!is_deferral_refusal(&shard.run(keep_alive(b"k", 900, 0))));
+    for (op, is_beyond_limits) in [
+        (keep_alive(b"l", 900, 2), true),
+        (keep_alive(b"k", 900, 0), false),
+        (keep_alive(b"k", 10, 1), false),
+    ] {
+        let reply = Reply { message: "reworded".to_owned(), ..shard.run(op.clone()) };
+        let id = Some(shard.cluster.fresh_id());
+        let op = Some(Op { kind: Some(op) });
+        let write = Write { id, op, now_ms: shard.cluster.now_ms, ..Write::default() };
+        assert_eq!(shard.serving().leader.kv.is_deferral_refusal(&write, &reply), is_beyond_limits);
+    }
     shard.cluster.has_trusted_clocks = false;
     assert_eq!(shard.run(keep_alive(b"k", 900, 1)).code(), Code::ReadOnly);
     shard.cluster.has_trusted_clocks = true;

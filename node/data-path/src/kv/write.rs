@@ -111,7 +111,7 @@ impl CommandHandler {
             Ok(responses) => {
                 for (routed, response) in proposed.zip(responses) {
                     let reply = applied_reply(gid, Ok(response));
-                    self.record_applied(routed, &reply);
+                    self.record_applied(routed, &reply, now_ms);
                     routed.reply = Some(reply);
                 }
             }
@@ -123,9 +123,11 @@ impl CommandHandler {
     }
 
     /// Counts an applied write towards the load and the expiry rate of its shards.
-    fn record_applied(&self, routed: &RoutedCommand, reply: &Reply) {
+    fn record_applied(&self, routed: &RoutedCommand, reply: &Reply, now_ms: u64) {
         self.hooks.on_applied(routed, reply);
-        log_refused_keep_alive(reply);
+        if reply.code() == Code::ReadOnly {
+            log_refused_keep_alive(&routed.group.machine(), &routed.to_write(now_ms), reply);
+        }
         if reply.code() == Code::Ok || !reply.results.is_empty() {
             match &routed.op.kind {
                 Some(OpKind::Txn(txn)) => self.record_part(txn, Some(routed.shard)),
@@ -225,7 +227,7 @@ fn freeze_refusal(machine: &ShardKv, routed: &RoutedCommand, write: &command::Wr
     }
     match routed.group.read_local(Query::PrecheckWrite(write.clone())) {
         Ok(QueryResult::Reply(refusal)) => {
-            log_refused_keep_alive(&refusal);
+            log_refused_keep_alive(machine, write, &refusal);
             Some(refusal)
         }
         _ => None,
@@ -233,8 +235,8 @@ fn freeze_refusal(machine: &ShardKv, routed: &RoutedCommand, write: &command::Wr
 }
 
 /// Logs an event if `reply` refuses a keep-alive because of the limits of a frozen group.
-fn log_refused_keep_alive(reply: &Reply) {
-    if flotilla_shardkv::is_deferral_refusal(reply) {
+fn log_refused_keep_alive(machine: &ShardKv, write: &command::Write, reply: &Reply) {
+    if machine.is_deferral_refusal(write, reply) {
         let gid = reply.gid;
         tracing::warn!(
             event = "keep_alive_refused",
