@@ -10,6 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result};
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use flotilla_admin::FailedCall;
 use flotilla_admin::health::ClusterView;
 use flotilla_proto::identity::with_identity;
 use flotilla_proto::monitor_v1::GetDiagnosticsRequest;
@@ -123,7 +124,7 @@ async fn add_nodes(
     archive: &mut Archive<impl Write>,
     global: &GlobalArgs,
     view: &ClusterView,
-) -> io::Result<Vec<(String, String)>> {
+) -> io::Result<Vec<(String, FailedCall)>> {
     let environment = global.environment();
     let cluster = view.cluster.parse().ok();
     let calls = view.nodes.iter().map(async |node| {
@@ -147,6 +148,6 @@ async fn add_nodes(
             Err(reason) => missing.push((format!("node {} ({})", node.node, node.address), reason)),
         }
     }
-    missing.sort();
+    missing.sort_by(|(a, _), (b, _)| a.cmp(b));
     Ok(missing)
 }

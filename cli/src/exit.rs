@@ -3,7 +3,8 @@
 use std::error::Error;
 use std::fmt;
 
-use flotilla_client::{ClientError, ErrorKind};
+use flotilla_admin::FailedCall;
+use flotilla_client::{ClientError, EndpointErrorKind, ErrorKind};
 
 use crate::output::{self, StdoutError};
 
@@ -79,11 +80,11 @@ pub(crate) fn with_note(error: &anyhow::Error, note: &str) -> anyhow::Error {
     ExitError { code: exit_status(error), message: format!("{}\n{note}", format_chain(error)) }.into()
 }
 
-/// Fails with exit code 5 if `reason`, the message of a failed RPC, is a denial by access control.
-pub(crate) fn stop_if_denied(reason: &str) -> anyhow::Result<()> {
-    match reason.starts_with(flotilla_proto::identity::ACCESS_DENIED) {
-        true => Err(denied(reason)),
-        false => Ok(()),
+/// Fails with exit code 5 if access control has denied the call.
+pub(crate) fn stop_if_denied(failure: &FailedCall) -> anyhow::Result<()> {
+    match failure.kind {
+        EndpointErrorKind::Denied => Err(denied(&failure.message)),
+        _ => Ok(()),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use flotilla_admin::FailedCall;
 use flotilla_client::{Admin, Client, ClientOptions};
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::bootstrap_v1::bootstrap_service_client::BootstrapServiceClient;
@@ -185,7 +186,8 @@ async fn create<'g>(global: &'g GlobalArgs, args: &InitArgs) -> Result<(&'g str,
                 }
                 Err(status) if is_final(&status) => return Err(exit::failure(status.message())),
                 Err(status) => {
-                    exit::stop_if_denied(status.message()).map(|()| status.message().to_owned())?
+                    exit::stop_if_denied(&FailedCall::from(&status))?;
+                    status.message().to_owned()
                 }
             },
             None => {

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 
+use flotilla_admin::FailedCall;
 use flotilla_admin::health::ProbedNode;
 use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService};
@@ -24,19 +25,23 @@ pub async fn call<T>(
     environment: &Environment,
     node: &ProbedNode,
     rpc: impl AsyncFnOnce(MonitorGrpc) -> Result<Response<T>, Status>,
-) -> Result<T, String> {
-    node.status.as_ref().map_err(|reason| format!("it is unreachable: {reason}"))?;
+) -> Result<T, FailedCall> {
+    node.status.as_ref().map_err(|reason| FailedCall::unreachable(format!("it is unreachable: {reason}")))?;
     let service = environment.network.connect(&node.address, ConnectionClass::Client);
-    let grpc = MonitorServiceClient::new(service.map_err(|error| error.to_string())?);
+    let grpc =
+        MonitorServiceClient::new(service.map_err(|error| FailedCall::unreachable(error.to_string()))?);
     match tokio::time::timeout(global.timeout, rpc(grpc.max_decoding_message_size(MESSAGE_BYTES_MAX))).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            Err("it runs an older version of Flotilla; upgrade it".to_owned())
+            Err(FailedCall::new(&status, "it runs an older version of Flotilla; upgrade it"))
         }
         Ok(Err(status)) => {
             let root_cause = std::iter::successors(status.source(), |&cause| cause.source()).last();
-            Err(root_cause.map_or_else(|| status.message().to_owned(), ToString::to_string))
+            let message = root_cause.map_or_else(|| status.message().to_owned(), ToString::to_string);
+            Err(FailedCall::new(&status, message))
         }
-        Err(_) => Err(format!("no response within {}", duration::format(global.timeout))),
+        Err(_) => {
+            Err(FailedCall::unreachable(format!("no response within {}", duration::format(global.timeout))))
+        }
     }
 }

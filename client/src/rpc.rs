@@ -66,11 +66,7 @@ impl RpcClient {
 /// # Errors
 /// Returns the error of `call`, or `DeadlineExceeded`, after which the request may still take effect.
 pub async fn with_timeout<T>(timeout: Duration, call: RpcFuture<T>) -> Result<T, Status> {
-    let timed_out = |_| Status::deadline_exceeded(no_response(timeout));
+    let timed_out =
+        |_| Status::deadline_exceeded(format!("no response within {}", format::duration(timeout)));
     tokio::time::timeout(timeout, call).await.map_err(timed_out)?
-}
-
-/// Returns the message with which [`with_timeout`] times out.
-pub fn no_response(timeout: Duration) -> String {
-    format!("no response within {}", format::duration(timeout))
 }

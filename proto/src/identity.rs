@@ -85,17 +85,9 @@ pub fn is_other_bootstrap(status: &Status) -> bool {
 /// The metadata key that marks a call as a node's, and so as meant for a peer port. It proves nothing.
 pub const FROM_NODE_METADATA: &str = "flotilla-from-node";
 
-/// The start of the message with which the client port rejects a node, and the peer port a client.
-const WRONG_PORT: &str = "wrong port: ";
-
 /// Returns the status with which a node rejects a request that was meant for its other gRPC port.
 pub fn wrong_port_status(explanation: &str) -> Status {
-    Rejection::WrongPort.mark(Status::failed_precondition(format!("{WRONG_PORT}{explanation}")))
-}
-
-/// Returns whether `message` comes from [`wrong_port_status`]. Use it only to word a report.
-pub fn is_wrong_port(message: &str) -> bool {
-    message.starts_with(WRONG_PORT)
+    Rejection::WrongPort.mark(Status::failed_precondition(format!("wrong port: {explanation}")))
 }
 
 /// The metadata key of the size of the largest value that the caller wants from a get or a scan.
@@ -133,14 +125,6 @@ pub fn check_protocol(found: u32) -> Result<(), Status> {
     };
     Err(Rejection::Protocol.mark(Status::failed_precondition(message)))
 }
-
-/// Returns whether `message` comes from [`check_protocol`]. Use it only to word a report.
-pub fn is_protocol_refusal(message: &str) -> bool {
-    message.starts_with("protocol ") && message.contains(" than this node's, ")
-}
-
-/// The start of the message of every denial by access control.
-pub const ACCESS_DENIED: &str = "access denied: ";
 
 /// Returns whether `status` is a denial by access control. A denied request has not been executed.
 pub fn is_denial(status: &Status) -> bool {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flotilla_admin::Prober;
+use flotilla_admin::{FailedCall, Prober};
 use flotilla_proto::ctrl_v1::GroupRecord;
 use flotilla_proto::format::group as group_name;
 use futures::future::join_all;
@@ -41,7 +41,7 @@ struct ReplicaDigests {
     /// The size of the replica on disk, which determines the timeout of a digest request.
     bytes: u64,
     digests: BTreeMap<u64, u64>,
-    error: Option<String>,
+    error: Option<FailedCall>,
 }
 
 /// The result for one group.
@@ -99,7 +99,7 @@ async fn check_group(
     let mut comparison = Comparison::Unknown("the group has no replicas".to_owned());
     for attempt in 1..=ATTEMPTS_MAX {
         join_all(replicas.iter_mut().map(|replica| fetch_digest(prober, group.gid, replica))).await;
-        replicas.iter().filter_map(|replica| replica.error.as_deref()).try_for_each(exit::stop_if_denied)?;
+        replicas.iter().filter_map(|replica| replica.error.as_ref()).try_for_each(exit::stop_if_denied)?;
         comparison = compare(&replicas);
         let any_unreachable = replicas.iter().any(|replica| replica.error.is_some());
         if !matches!(comparison, Comparison::Unknown(_))
@@ -119,7 +119,9 @@ async fn fetch_digest(prober: &Prober, gid: u64, replica: &mut ReplicaDigests) {
             replica.digests.insert(response.applied, response.digest);
             None
         }
-        Ok(_) => Some("its replica has stopped or does not exist; see `flotilla status`".to_owned()),
+        Ok(_) => {
+            Some(FailedCall::unreachable("its replica has stopped or does not exist; see `flotilla status`"))
+        }
         Err(reason) => Some(reason),
     };
 }
@@ -220,7 +222,8 @@ fn group_json(gid: u64, comparison: &Comparison, replicas: &[ReplicaDigests]) ->
     let replica = |replica: &ReplicaDigests| {
         let digest = applied.and_then(|applied| replica.digests.get(&applied));
         let digest = digest.map(|digest| format!("{digest:016x}"));
-        json!({ "node": replica.node, "digest": digest, "error": replica.error })
+        let error = replica.error.as_ref().map(|error| &error.message);
+        json!({ "node": replica.node, "digest": digest, "error": error })
     };
     let replicas: Vec<_> = replicas.iter().map(replica).collect();
     json!({ "gid": gid, "equal": equal, "applied": applied, "reason": reason, "replicas": replicas })
@@ -251,7 +254,7 @@ mod tests {
     #[test]
     fn unreachable_replica_makes_result_unknown() {
         let mut any_unreachable = [replica(1, &[(5, 50)]), replica(2, &[(5, 50)])];
-        any_unreachable[1].error = Some("connection refused".into());
+        any_unreachable[1].error = Some(FailedCall::unreachable("connection refused"));
         assert_eq!(compare(&any_unreachable), Comparison::Unknown("node 2: connection refused".into()));
     }
 }

@@ -1,6 +1,7 @@
 //! `flotilla ctl compact`: gives back the space of deleted data now, on one node after another.
 
 use anyhow::Result;
+use flotilla_admin::FailedCall;
 use flotilla_types::{GroupId, NodeId};
 use serde_json::json;
 
@@ -38,10 +39,11 @@ pub async fn run(global: &GlobalArgs, gid: Option<GroupId>, node: Option<NodeId>
         progress.set_label(format!("node {node}"));
         let result = match status {
             Ok(_) => prober.compact(address, gid).await,
-            Err(reason) => Err(format!("it is unreachable: {reason}")),
+            Err(reason) => Err(FailedCall::unreachable(format!("it is unreachable: {reason}"))),
         };
-        result.as_ref().err().map_or(Ok(()), |reason| exit::stop_if_denied(reason))?;
-        let failures = result.as_ref().map_or_else(|reason| vec![reason.clone()], |done| done.errors.clone());
+        result.as_ref().err().map_or(Ok(()), exit::stop_if_denied)?;
+        let failures =
+            result.as_ref().map_or_else(|reason| vec![reason.to_string()], |done| done.errors.clone());
         errors.extend(failures.iter().map(|reason| format!("cannot compact node {node}: {reason}")));
         sizes.extend(result.map(|done| (*node, [done.before_bytes, done.after_bytes, done.free_bytes])));
         progress.advance(1);

@@ -70,7 +70,7 @@ pub async fn run(global: &GlobalArgs, args: &LogLevelArgs) -> Result<()> {
         }
     }
     if filters.is_empty() {
-        results.iter().filter_map(|(_, it)| it.as_ref().err()).try_for_each(|it| exit::stop_if_denied(it))?;
+        results.iter().filter_map(|(_, it)| it.as_ref().err()).try_for_each(exit::stop_if_denied)?;
     }
     if global.json {
         let nodes: Vec<_> = filters.iter().map(|(node, it)| json!({ "node": node, "filter": it })).collect();

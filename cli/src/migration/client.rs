@@ -43,9 +43,10 @@ impl MigrationClient {
     /// Fails if the endpoints belong to different clusters or have another protocol version.
     pub async fn endpoints(&self) -> Result<&[String]> {
         let check = || async {
+            connect::require_local_cluster(&self.global).await?;
             let endpoints = &self.global.endpoints.0;
             let found = flotilla_client::discover(endpoints, None, self.timeout(), &self.environment);
-            Box::pin(found).await.map(|found| found.endpoints)
+            anyhow::Ok(Box::pin(found).await?.endpoints)
         };
         Ok(self.checked_endpoints.get_or_try_init(check).await?)
     }

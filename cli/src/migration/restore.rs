@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::Result;
+use flotilla_admin::FailedCall;
 use flotilla_client::rpc::with_timeout;
 use flotilla_cloud_migration::RestorePhase;
 use flotilla_env::duration::format_time_millis;
@@ -84,7 +85,7 @@ enum AttemptOutcome {
     /// and the time of the point that were restored by then.
     Interrupted { reason: String, position: (u64, u64) },
     /// The node did not accept the request.
-    NotStarted(String),
+    NotStarted(FailedCall),
 }
 
 /// Runs `flotilla restore`.
@@ -166,7 +167,7 @@ async fn attempt_on_node(
     let open = async { with_timeout(timeout, client.connect(address)?.open(request)).await };
     let mut stream = match open.await {
         Ok(stream) => stream,
-        Err(status) => return AttemptOutcome::NotStarted(status.message().to_owned()),
+        Err(status) => return AttemptOutcome::NotStarted(FailedCall::new(&status, status.message())),
     };
     let mut last = RestoreProgress::default();
     loop {

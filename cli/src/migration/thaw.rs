@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use flotilla_admin::FailedCall;
 use flotilla_admin::health::assess;
 use flotilla_client::rpc::with_timeout;
 use flotilla_proto::format;
@@ -48,7 +49,7 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
         thawed.extend(frozen.iter().map(|(gid, _)| *gid));
         let requests = frozen.iter().map(|(gid, freeze)| thaw(client, &view, *gid, *freeze));
         for status in futures::future::join_all(requests).await.into_iter().flatten() {
-            exit::stop_if_denied(status.message())?;
+            exit::stop_if_denied(&FailedCall::from(&status))?;
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
         view = probe::cluster_view(global).await?;

@@ -142,7 +142,7 @@ async fn advance(dir: &mut ClusterDir, view: &ClusterView, global: &GlobalArgs) 
             crate::init::request(global, &endpoints[0], Some(dir.record.cluster), dir.record.shards).await
     {
         // The call is repeated until a config appears, and an earlier one may have succeeded.
-        let is_done = status.message().contains("already initialised");
+        let is_done = status.code() == tonic::Code::AlreadyExists;
         let detail = if is_done { "waiting for the controller" } else { status.message() };
         return Ok(Readiness::Waiting(format!("initialising the cluster: {detail}")));
     }

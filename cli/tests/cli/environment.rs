@@ -1,12 +1,15 @@
-//! Misspelled and empty environment variables, and nodes with another protocol version.
+//! Misspelled and empty environment variables, and nodes with another protocol version or wording.
 
 use flotilla_env::Environment;
-use flotilla_proto::identity::{PROTOCOL_METADATA, check_protocol};
+use flotilla_proto::identity::{PROTOCOL_METADATA, Rejection, check_protocol};
 use flotilla_server::{Port, grpc_server};
 use tonic::Status;
+use tonic::codegen::http::HeaderMap;
 use tonic::service::Routes;
 
-use super::{CLOSED_ENDPOINT, EXIT_FAILURE, EXIT_USAGE, assert_fails, decode_output, flotilla};
+use super::{
+    CLOSED_ENDPOINT, EXIT_FAILURE, EXIT_UNREACHABLE, EXIT_USAGE, assert_fails, decode_output, flotilla,
+};
 
 #[test]
 fn unknown_or_empty_environment_variable_is_named() {
@@ -25,16 +28,10 @@ fn unknown_or_empty_environment_variable_is_named() {
     assert!(!quiet.contains("warning"), "{quiet}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn commands_report_a_node_with_another_protocol_version() {
-    // Like a newer node, this server refuses only requests that state their version.
-    let respond = |headers: tonic::codegen::http::HeaderMap| async move {
-        let status = match check_protocol(0) {
-            Err(refusal) if headers.contains_key(PROTOCOL_METADATA) => refusal,
-            _ => Status::internal("the request does not state its protocol version"),
-        };
-        status.into_http::<tonic::body::Body>()
-    };
+/// Starts a server that refuses every call with the status that `refuse` returns, and returns its address.
+async fn refusing_server(refuse: impl Fn(&HeaderMap) -> Status + Clone + Send + Sync + 'static) -> String {
+    let respond =
+        move |headers: HeaderMap| std::future::ready(refuse(&headers).into_http::<tonic::body::Body>());
     let env = Environment::real();
     let listener = grpc_server::bind(&env, ([127, 0, 0, 1], 0).into(), Port::Client, Default::default())
         .await
@@ -42,6 +39,35 @@ async fn commands_report_a_node_with_another_protocol_version() {
     let address = listener.address().to_string();
     let routes = Routes::from(Routes::default().into_axum_router().fallback(respond));
     tokio::spawn(listener.serve(routes, env.spawner.token().clone()));
+    address
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exit_code_depends_on_the_kind_of_a_rejection_and_not_on_its_wording() {
+    const EXIT_DENIED: i32 = 5;
+    for (rejection, message, code) in [
+        (Some(Rejection::Denied), "reworded", EXIT_DENIED),
+        (Some(Rejection::WrongPort), "reworded", EXIT_USAGE),
+        (Some(Rejection::Protocol), "reworded", EXIT_FAILURE),
+        (None, "access denied: quoted", EXIT_UNREACHABLE),
+        (None, "wrong port: quoted", EXIT_UNREACHABLE),
+    ] {
+        let address = refusing_server(move |_| {
+            let status = Status::failed_precondition(message);
+            rejection.map_or(status.clone(), |rejection| rejection.mark(status))
+        });
+        assert_fails(&["status", "--endpoints", &address.await], code, &[message]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_report_a_node_with_another_protocol_version() {
+    // Like a newer node, this server refuses only requests that state their version.
+    let address = refusing_server(|headers| match check_protocol(0) {
+        Err(refusal) if headers.contains_key(PROTOCOL_METADATA) => refusal,
+        _ => Status::internal("the request does not state its protocol version"),
+    })
+    .await;
     let commands: [&[&str]; 6] = [
         &["status"],
         &["check"],

@@ -19,5 +19,5 @@ mod reset_clock;
 pub mod users;
 
 pub use migration_lock::{MigrationLockError, MigrationLockOptions, with_migration_lock};
-pub use probe::{ProbeError, Prober};
+pub use probe::{FailedCall, ProbeError, Prober};
 pub use reset_clock::{ClockReset, reset_clock};

@@ -4,21 +4,20 @@
 //! each node's `GetStatus` with the newest config and registry that any node knows.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::future::Future;
 use std::time::Duration;
 
-use flotilla_client::rpc::{self, RpcClient, RpcFuture, no_response};
-use flotilla_client::{ClientError, ensure_same_cluster};
+use flotilla_client::rpc::{self, RpcClient, RpcFuture};
+use flotilla_client::{ClientError, EndpointError, EndpointErrorKind, ensure_same_cluster};
 use flotilla_env::Environment;
 use flotilla_env::net::ConnectionClass;
-use flotilla_env::tls::is_tls_failure;
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusRequest, GetSchedulerStatusResponse, QueryRequest, QueryResponse, Registry,
     ShardConfig, WatchConfigRequest,
 };
-use flotilla_proto::identity::{ACCESS_DENIED, is_denial, is_protocol_refusal, is_wrong_port};
+use flotilla_proto::identity::is_denial;
 use flotilla_proto::kv_v1::{
     CompactRequest, CompactResponse, GetDigestRequest, GetDigestResponse, GetStatusRequest, GetStatusResponse,
 };
@@ -56,6 +55,34 @@ pub enum ProbeError {
     Client(#[from] ClientError),
 }
 
+/// Why a call to one node failed.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct FailedCall {
+    /// What callers decide by, because another release may word the message differently.
+    pub kind: EndpointErrorKind,
+    /// The root cause.
+    pub message: String,
+}
+
+impl FailedCall {
+    /// Classifies `status`, and describes it with `message`.
+    pub fn new(status: &Status, message: impl Into<String>) -> Self {
+        Self { kind: EndpointError::from_status("", status).kind, message: message.into() }
+    }
+
+    /// Returns the failure of a call that was not made.
+    pub fn unreachable(message: impl Into<String>) -> Self {
+        Self { kind: EndpointErrorKind::Unreachable, message: message.into() }
+    }
+}
+
+impl From<&Status> for FailedCall {
+    fn from(status: &Status) -> Self {
+        Self::new(status, describe_status(status))
+    }
+}
+
 /// Sends single RPCs to single nodes, with a timeout and without retries.
 #[derive(Clone)]
 pub struct Prober {
@@ -89,7 +116,7 @@ impl Prober {
             let probe = Probe::new(self);
             let unidentified = endpoints.iter().map(|address| (0, address.clone())).collect();
             let probed = probe.status_all(unidentified).await;
-            let cluster = common_cluster(&probed)?;
+            let cluster = common_cluster(&probed, &probe.failures.lock())?;
             let (config, registry) =
                 probe.newest_topology(&newest_first(&probed), cluster.parse().ok()).await;
             let mut view =
@@ -193,14 +220,14 @@ impl Prober {
     ///
     /// # Errors
     /// Returns the root cause if the call fails or times out.
-    pub async fn status(&self, address: &str) -> Result<GetStatusResponse, String> {
+    pub async fn status(&self, address: &str) -> Result<GetStatusResponse, FailedCall> {
         self.status_response(address).await.map(Response::into_inner)
     }
 
     fn status_response<'a>(
         &'a self,
         address: &'a str,
-    ) -> BoxFuture<'a, Result<Response<GetStatusResponse>, String>> {
+    ) -> BoxFuture<'a, Result<Response<GetStatusResponse>, FailedCall>> {
         Box::pin(async move {
             let call = self.connect(address, None)?.call_with_metadata(GetStatusRequest { gid: None });
             with_timeout(self.rpc_timeout, call).await
@@ -217,7 +244,7 @@ impl Prober {
         address: &'a str,
         gid: u64,
         bytes: u64,
-    ) -> BoxFuture<'a, Result<GetDigestResponse, String>> {
+    ) -> BoxFuture<'a, Result<GetDigestResponse, FailedCall>> {
         Box::pin(async move {
             let timeout = self.rpc_timeout + Duration::from_secs(bytes / DIGEST_BYTES_PER_SECOND_MIN);
             with_timeout(timeout, self.connect(address, None)?.call(GetDigestRequest { gid, slice: None }))
@@ -234,12 +261,12 @@ impl Prober {
         &'a self,
         address: &'a str,
         gid: Option<u64>,
-    ) -> BoxFuture<'a, Result<CompactResponse, String>> {
+    ) -> BoxFuture<'a, Result<CompactResponse, FailedCall>> {
         Box::pin(async move {
             let response = self.connect(address, None)?.call(CompactRequest { gid }).await;
             response.map_err(|status| match status.code() {
-                Code::NotFound => status.message().to_owned(),
-                _ => describe_status(&status),
+                Code::NotFound => FailedCall::new(&status, status.message()),
+                _ => FailedCall::from(&status),
             })
         })
     }
@@ -249,7 +276,7 @@ impl Prober {
         address: &str,
         cluster: Option<ClusterId>,
         known: Option<WatchConfigRequest>,
-    ) -> Result<QueryResponse, String> {
+    ) -> Result<QueryResponse, FailedCall> {
         let request = QueryRequest { num: None, registry: true, stale: true, known };
         with_timeout(self.rpc_timeout, self.connect(address, cluster)?.call(request)).await
     }
@@ -258,41 +285,40 @@ impl Prober {
         self.env.clock.now_ms()
     }
 
-    fn connect(&self, address: &str, cluster: Option<ClusterId>) -> Result<RpcClient, String> {
+    fn connect(&self, address: &str, cluster: Option<ClusterId>) -> Result<RpcClient, FailedCall> {
         RpcClient::connect(&self.env, address, ConnectionClass::Client, cluster)
-            .map_err(|status| describe_status(&status))
+            .map_err(|status| FailedCall::from(&status))
     }
 }
 
 /// The collection of one view.
 struct Probe<'a> {
     prober: &'a Prober,
-    /// The addresses at which a call has timed out. They are not asked again, so that a hung node costs one
-    /// timeout instead of one per round.
-    silent: Mutex<BTreeSet<String>>,
+    /// The last failure at each address. One that has timed out is not asked again, so that a hung node costs
+    /// one timeout instead of one per round.
+    failures: Mutex<BTreeMap<String, FailedCall>>,
     /// The addresses whose status came through a relay.
     relayed: Mutex<BTreeSet<String>>,
 }
 
 impl<'a> Probe<'a> {
     fn new(prober: &'a Prober) -> Self {
-        Self { prober, silent: Mutex::default(), relayed: Mutex::default() }
+        Self { prober, failures: Mutex::default(), relayed: Mutex::default() }
     }
 
     async fn unless_silent<T>(
         &self,
         address: &str,
-        call: impl Future<Output = Result<T, String>>,
-    ) -> Result<T, String> {
-        let timed_out = no_response(self.prober.rpc_timeout);
-        if self.silent.lock().contains(address) {
-            return Err(timed_out);
+        call: impl Future<Output = Result<T, FailedCall>>,
+    ) -> Result<T, FailedCall> {
+        if let Some(failure) = self.failures.lock().get(address)
+            && failure.kind == EndpointErrorKind::TimedOut
+        {
+            return Err(failure.clone());
         }
-        let result = call.await;
-        if result.as_ref().is_err_and(|reason| *reason == timed_out) {
-            self.silent.lock().insert(address.to_owned());
-        }
-        result
+        call.await.inspect_err(|failure| {
+            self.failures.lock().insert(address.to_owned(), failure.clone());
+        })
     }
 
     async fn status(&self, node: u64, address: String) -> ProbedNode {
@@ -300,7 +326,11 @@ impl<'a> Probe<'a> {
         if response.as_ref().is_ok_and(|response| response.metadata().contains_key(RELAY_METADATA)) {
             self.relayed.lock().insert(address.clone());
         }
-        ProbedNode { node, address, status: response.map(Response::into_inner) }
+        ProbedNode {
+            node,
+            address,
+            status: response.map(Response::into_inner).map_err(|failure| failure.message),
+        }
     }
 
     async fn status_all(&self, nodes: Vec<(u64, String)>) -> Vec<ProbedNode> {
@@ -388,14 +418,16 @@ fn hinted_addresses(responses: &[QueryResponse], asked: &[String]) -> Vec<String
 }
 
 /// Returns the id of the cluster that all responding `endpoints` belong to.
-fn common_cluster(endpoints: &[ProbedNode]) -> Result<String, ProbeError> {
-    let reasons =
-        endpoints.iter().filter_map(|probed| Some((&probed.address, probed.status.as_ref().err()?)));
-    let find = |matches: fn(&str) -> bool| {
-        let (address, reason) = reasons.clone().find(|(_, reason)| matches(reason))?;
-        Some((address.clone(), reason.clone()))
+fn common_cluster(
+    endpoints: &[ProbedNode],
+    failures: &BTreeMap<String, FailedCall>,
+) -> Result<String, ProbeError> {
+    let reasons = endpoints.iter().filter_map(|probed| failures.get_key_value(&probed.address));
+    let find = |kind: EndpointErrorKind| {
+        let (address, failure) = reasons.clone().find(|(_, failure)| failure.kind == kind)?;
+        Some((address.clone(), failure.message.clone()))
     };
-    if let Some((_, reason)) = find(is_wrong_port) {
+    if let Some((_, reason)) = find(EndpointErrorKind::PeerPort) {
         return Err(ProbeError::WrongPort(reason));
     }
     let mut clusters = endpoints
@@ -405,11 +437,11 @@ fn common_cluster(endpoints: &[ProbedNode]) -> Result<String, ProbeError> {
         clusters.try_for_each(|other| ensure_same_cluster(first, other))?;
         return Ok(first.1.to_owned());
     }
-    Err(if let Some((_, reason)) = find(|reason| reason.starts_with(ACCESS_DENIED)) {
+    Err(if let Some((_, reason)) = find(EndpointErrorKind::Denied) {
         ProbeError::Denied(reason)
-    } else if let Some((endpoint, detail)) = find(is_protocol_refusal) {
+    } else if let Some((endpoint, detail)) = find(EndpointErrorKind::Incompatible) {
         ClientError::Incompatible { endpoint, detail }.into()
-    } else if let Some((endpoint, detail)) = find(is_tls_failure) {
+    } else if let Some((endpoint, detail)) = find(EndpointErrorKind::Tls) {
         ClientError::Tls { endpoint, detail }.into()
     } else {
         let reasons: Vec<_> =
@@ -444,8 +476,8 @@ fn verify_identity(probed: &mut ProbedNode, cluster: &str, registry: &Registry) 
     }
 }
 
-async fn with_timeout<T>(timeout: Duration, call: RpcFuture<T>) -> Result<T, String> {
-    rpc::with_timeout(timeout, call).await.map_err(|status| describe_status(&status))
+async fn with_timeout<T>(timeout: Duration, call: RpcFuture<T>) -> Result<T, FailedCall> {
+    rpc::with_timeout(timeout, call).await.map_err(|status| FailedCall::from(&status))
 }
 
 /// Describes a failed RPC by its root cause.

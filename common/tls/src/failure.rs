@@ -8,7 +8,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use parking_lot::Mutex;
 use rustls::{AlertDescription, CertificateError, Error};
 
-/// The start of the message of every [`HandshakeFailure`].
+/// The start of the message of every [`HandshakeFailure`]. It must never change: a node that reports a failed
+/// handshake with another node has no other way to say so.
 const PREFIX: &str = "TLS handshake failed: ";
 /// The log gets each warning once in this interval, and at most `WARNINGS_MAX` different ones.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);

@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock};
 use flotilla_env::tls::Subject;
 use flotilla_proto::ctrl_v1::AccessRules;
 use flotilla_proto::ctrl_v1::access::{Grant, Permission, ROOT, Role, TOKEN_HASH_BYTES, UserState};
-use flotilla_proto::identity::{ACCESS_DENIED, Rejection};
+use flotilla_proto::identity::Rejection;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::{database_prefix, is_reserved};
 use flotilla_types::shares::{Account, account_of};
@@ -220,10 +220,10 @@ impl Policy {
 }
 
 pub(crate) fn unauthenticated(reason: &str) -> Status {
-    Rejection::Denied.mark(Status::unauthenticated(format!("{ACCESS_DENIED}{reason}")))
+    Rejection::Denied.mark(Status::unauthenticated(format!("access denied: {reason}")))
 }
 
 /// Returns the denial for a caller who is known but lacks a permission.
 pub(crate) fn forbidden(reason: impl std::fmt::Display) -> Status {
-    Rejection::Denied.mark(Status::permission_denied(format!("{ACCESS_DENIED}{reason}")))
+    Rejection::Denied.mark(Status::permission_denied(format!("access denied: {reason}")))
 }

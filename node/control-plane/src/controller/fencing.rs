@@ -12,7 +12,7 @@ use flotilla_node_data::NodeContext;
 use flotilla_node_data::error::NodeError;
 use flotilla_proto::bootstrap_v1::IdentifyResponse;
 use flotilla_proto::ctrl_v1::{QueryRequest, WatchConfigRequest};
-use flotilla_proto::identity::is_wrong_port;
+use flotilla_proto::identity::Rejection;
 use flotilla_shardctrler::fence_reason;
 use flotilla_types::NodeId;
 use futures::future::join_all;
@@ -143,7 +143,7 @@ impl FenceChecks {
         for (address, answer) in addresses.into_iter().zip(answers) {
             // The node finds the controller through the registry, until the day that it needs the list.
             if let Err(status) = &answer
-                && is_wrong_port(status.message())
+                && Rejection::of(status) == Some(Rejection::WrongPort)
                 && wrong_ports.insert(address.to_owned())
             {
                 warn!("{}", status.message());
