@@ -154,7 +154,7 @@ impl Admin {
     /// Assigns `shard` to group `gid`.
     ///
     /// The call returns when the new config is committed. The data is then copied in the background, and the
-    /// shard stays available except for a brief pause at cutover. If `gid` already owns the shard, the call
+    /// shard stays available except for a brief pause at handoff. If `gid` already owns the shard, the call
     /// succeeds without a new config, so it is safe to repeat.
     ///
     /// # Errors

@@ -62,7 +62,7 @@ groups:
           summary: "{{ $value }} shards are not served."
           runbook: >-
             `flotilla status` names the shards and the cause: a group without a quorum, a shard move that stopped
-            during its cutover, or a cluster that no group has joined.
+            during its handoff, or a cluster that no group has joined.
 
       - alert: FlotillaGroupFrozen
         expr: max by (job, gid) (flotilla_replica_frozen) == 1

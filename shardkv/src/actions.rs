@@ -37,7 +37,7 @@ pub enum Action {
         from: GroupId,
         /// The position at which the chunk must start.
         cursor: TransferCursor,
-        /// Whether to ask the source to seal the shard, which starts the cutover.
+        /// Whether to ask the source to seal the shard, which starts the handoff.
         seal: bool,
     },
     /// Asks the source group to delete a shard that has arrived here (`DeleteShardsData`).

@@ -25,7 +25,7 @@
 //!      |         ... base phase, then delta phase ...   |
 //!      |<------- GetShardsData(s, n, cursor, seal) -----|
 //!   Seal: Sealed, stops serving                         |
-//!      |         ... cutover: neither group serves ...  |
+//!      |         ... handoff: neither group serves ...  |
 //!      |-------- Chunk(final) ------------------------->|  InsertShards: GCing, starts serving
 //!      |<------- DeleteShardsData(s, n) ----------------|
 //!   DeleteShards: Absent                                |
@@ -40,7 +40,7 @@
 //! 3. **Seal.** The target asks for the seal when at most [`KvLimits::seal_threshold_bytes`] remain, or when
 //!    the rounds have stopped shrinking ([`KvLimits::delta_rounds_max`]). The source commits `Seal` and
 //!    refuses all reads and writes of the shard from then on, so its change log is final.
-//! 4. **Cutover.** The final chunk carries the last changes and the shard's write counter, replicated time
+//! 4. **Handoff.** The final chunk carries the last changes and the shard's write counter, replicated time
 //!    and session floor. The target starts serving when it applies that chunk. Clients wait only between the
 //!    seal and this point.
 //! 5. **Garbage collection.** The target asks the source to delete the shard, and retries until the source

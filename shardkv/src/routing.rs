@@ -33,12 +33,12 @@ impl ShardKv {
         let gid = self.redirect_target(shard, state);
         let mut reply = match gid {
             GroupId::UNASSIGNED => Reply::refused(Code::NotReady, format!("shard {shard} has no owner yet")),
-            _ if self.is_cutover_imminent(state) => {
+            _ if self.is_handoff_imminent(state) => {
                 // The source has sealed the shard or is about to, and would redirect the client back here. To
                 // avoid a redirect loop, the target asks the client to wait.
                 Reply::refused(
                     Code::NotReady,
-                    format!("shard {shard} is in cutover from group {gid}; retry shortly"),
+                    format!("shard {shard} is in handoff from group {gid}; retry shortly"),
                 )
             }
             _ => Reply::refused(
@@ -67,7 +67,7 @@ impl ShardKv {
         }
     }
 
-    fn is_cutover_imminent(&self, state: &ShardState) -> bool {
+    fn is_handoff_imminent(&self, state: &ShardState) -> bool {
         matches!(&state.phase, Some(Phase::Pulling(pulling)) if self.should_request_seal(pulling))
     }
 

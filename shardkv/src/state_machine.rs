@@ -342,7 +342,7 @@ impl PerformanceHints<Command, Query> for ShardKv {
     }
 
     // Move commands must not linger, because all writers of the shard may be waiting for one during the
-    // cutover.
+    // handoff.
     fn may_linger(command: &Command) -> bool {
         matches!(&command.kind, Some(Kind::Write(_) | Kind::Prepare(_) | Kind::Finish(_)))
     }

@@ -53,7 +53,7 @@ const MIXED_CHUNK_BYTES: usize = 256 * 1024;
 /// write makes two changes: one to its key and one to its session.
 const FAR_BEHIND_CHANGES: u64 = 2048;
 /// The largest backlog that is fetched by point reads. A scan first writes the engine's write cache back to
-/// RocksDB, which takes as long as a commit and would lengthen the cutover.
+/// RocksDB, which takes as long as a commit and would lengthen the handoff.
 const POINT_READ_CHANGES_MAX: u64 = 1024;
 /// The backlog above which a seal request is ignored. The target decided to seal when little remained, and
 /// must have stalled since.
@@ -259,7 +259,7 @@ impl<'r> ChunkBuilder<'r> {
     // `rounds` counts the rounds that were not at least a quarter smaller than their predecessor, which means
     // that the copy is not catching up with the writers. The first round has no predecessor to compare with.
     //
-    // A round of at most `seal_threshold_bytes` is small enough for the cutover and need not shrink. That
+    // A round of at most `seal_threshold_bytes` is small enough for the handoff and need not shrink. That
     // exemption does not apply if the chunk size itself is no larger than the threshold, or if the backlog is
     // large. In the latter case the round was small only because writers changed its rows again, which moved
     // their entries to the next round.
@@ -270,8 +270,8 @@ impl<'r> ChunkBuilder<'r> {
         let sent = next.round_bytes;
         let before = next.previous_round_bytes;
         let is_small = sent <= self.seal_threshold_bytes && !self.is_far_behind(next);
-        let fits_cutover = is_small && self.bytes_max as u64 > self.seal_threshold_bytes;
-        let is_stalled = before > 0 && !fits_cutover && sent >= before - before / 4;
+        let fits_handoff = is_small && self.bytes_max as u64 > self.seal_threshold_bytes;
+        let is_stalled = before > 0 && !fits_handoff && sent >= before - before / 4;
         next.rounds = next.rounds.saturating_add(u32::from(is_stalled));
         next.round_until = self.moving.last_change;
         next.round_until_event = self.state.counter;

@@ -180,7 +180,7 @@ fn shard_line(view: &ClusterView, health: &Health) -> String {
     let mut text = format!("shards: {served} of {total} {state}, {moving} moving, {at_least}{keys} keys");
     let sealed: Vec<u32> = health.shards.iter().filter(|it| it.in_cutover).map(|it| it.shard).collect();
     if !sealed.is_empty() {
-        text += &format!(", in cutover: {}", format_ranges(&sealed));
+        text += &format!(", in handoff: {}", format_ranges(&sealed));
     }
     text + &format!("; config {}\n", config.num)
 }

@@ -85,7 +85,7 @@ impl RetryState<'_> {
                     let second = target.gid.max(hint.gid);
                     self.set_cause(format!(
                         "shard {shard} is moving between groups {first} and {second}, and neither serves it \
-                         until the cutover ends; `flotilla status` shows why the move is stuck"
+                         until the handoff ends; `flotilla status` shows why the move is stuck"
                     ));
                 }
                 self.end_round(Duration::ZERO);

@@ -155,7 +155,7 @@ impl RetryState<'_> {
     }
 
     /// Returns the shard's previous owner if no replica of `gid` replied about the shard. The previous owner
-    /// keeps serving the shard until it seals it (stops serving it for the cutover). The search starts only
+    /// keeps serving the shard until it seals it (stops serving it for the handoff). The search starts only
     /// after one round if `gid` is unreachable, or three if it responds, so that an ordinary election does
     /// not make every client query old configs.
     pub(super) async fn find_previous_owner(&mut self, gid: u64) -> Option<u64> {

@@ -100,7 +100,7 @@ impl<'a> IndexedWriteBatch<'a> {
     /// Waits until the SSTs that earlier batches accepted under `prefix` are ingested.
     ///
     /// An engine may defer ingestion until one of the keys is read. Call this to take that delay now if it
-    /// would hurt more later, for example during a cutover.
+    /// would hurt more later, for example during a handoff.
     ///
     /// # Errors
     /// Returns an [`EngineError`] if the ingestion or the read fails.

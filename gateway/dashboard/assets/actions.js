@@ -23,7 +23,7 @@ export function moveShard(shard, groups) {
     title: `Move shard ${shard.shard}?`,
     text:
       `${groupName(shard.owner)} keeps serving the shard while the target copies its ${bytes(shard.bytes)}. ` +
-      "Requests for it pause briefly at the cutover.",
+      "Requests for it pause briefly at the handoff.",
     fields: selectField("Target group", "gid", options),
     verb: "Move shard",
     run: ({ gid }) => post("/api/move", { shard: shard.shard, gid: Number(gid) }),
@@ -33,7 +33,7 @@ export function moveShard(shard, groups) {
 export function cancelMove({ shard, from }) {
   confirmAction({
     title: `Cancel the move of shard ${shard}?`,
-    text: `The shard stays in group ${from}. After the cutover, a second move returns it there.`,
+    text: `The shard stays in group ${from}. After the handoff, a second move returns it there.`,
     verb: "Cancel move",
     danger: true,
     run: () => post("/api/cancel-move", { shard }),

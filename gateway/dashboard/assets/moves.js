@@ -42,7 +42,7 @@ export function moves({ moves, admin }) {
   );
 }
 
-/** Returns the index of the move's phase: 0 for the copy, 1 for the cutover and 2 for the cleanup. */
+/** Returns the index of the move's phase: 0 for the copy, 1 for the handoff and 2 for the cleanup. */
 function phaseOf({ source_phase, target_phase }) {
   if (target_phase === "GCing" || target_phase === "Serving") return 2;
   return source_phase === "Sealed" ? 1 : 0;
@@ -67,7 +67,7 @@ function moveItem(move, admin) {
       admin && phase < 2 && button("Cancel…", () => cancelMove(move), cancel),
     ),
     h("div", { class: "route" }, side(move.from, move.source_phase), icon("arrow"), side(move.to, move.target_phase)),
-    phases(["Copy", "Cutover", "Cleanup"], phase),
+    phases(["Copy", "Handoff", "Cleanup"], phase),
     bar(phase === 2 ? 100 : move.percent, `Copy of shard ${shard}`),
     h(
       "div",

@@ -21,7 +21,7 @@ let colorBy = "Owner";
 /** The number of the selected shard, or null. */
 let selected = null;
 
-/** During a cutover, requests wait briefly instead of failing, so it is not shown as an outage. */
+/** During a handoff, requests wait briefly instead of failing, so it is not shown as an outage. */
 export function isAvailable(shard) {
   return shard.served || shard.in_cutover;
 }

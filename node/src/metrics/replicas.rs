@@ -296,7 +296,7 @@ fn encode_move_totals(page: &mut Page<'_>, context: &NodeContext) -> fmt::Result
     )?;
     page.histogram(
         "flotilla_move_pause_duration_seconds",
-        "Length of a cutover, during which the shard is unavailable.",
+        "Length of a handoff, during which the shard is unavailable.",
         totals.pauses.snapshot(),
     )
 }

@@ -36,7 +36,7 @@ impl Shard {
         Self { cluster }
     }
 
-    /// Returns the group that serves the shard, or group 1 during a cutover.
+    /// Returns the group that serves the shard, or group 1 during a handoff.
     pub fn serving(&mut self) -> &mut Group {
         let phase = self.cluster.groups[1].leader.kv.phase(ShardId(0));
         let is_second = matches!(phase, ShardPhase::Serving | ShardPhase::Gcing | ShardPhase::BePulling);

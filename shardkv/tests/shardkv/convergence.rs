@@ -126,7 +126,7 @@ fn fast_copy_catches_up_without_throttling() {
     let CopyStats { chunks, rounds, remaining_bytes, .. } = copy_under_writes(4000, 15, CHUNK_BYTES);
     assert!(chunks > 64, "only {chunks} delta chunks: the backlog is too small for this test");
     assert_eq!(rounds, 1, "only the first round may count, or writers would be throttled");
-    assert!(remaining_bytes <= 64 * 1024, "{remaining_bytes} bytes are left for the cutover");
+    assert!(remaining_bytes <= 64 * 1024, "{remaining_bytes} bytes are left for the handoff");
 }
 
 #[test]
@@ -210,7 +210,7 @@ impl Reader for NoScanReader<'_> {
     }
 
     fn scan<'a>(&'a self, _: &[u8], _: &[u8]) -> KvPairs<'a> {
-        panic!("the final chunk must not scan during the cutover")
+        panic!("the final chunk must not scan during the handoff")
     }
 }
 

@@ -93,7 +93,7 @@
   const PATTERNS = { be_pulling: "M-2,2 l4,-4 M0,8 l8,-8 M6,10 l4,-4", sealed: "M0,0 l8,8 M8,0 l-8,8", gcing: "M2,2 h1 M6,6 h1" };
   const definitions = () => svg("defs", {}, ...Object.entries(PATTERNS).map(([name, d]) =>
     svg("pattern", { id: `p-${name}`, width: 8, height: 8, patternUnits: "userSpaceOnUse" }, svg("path", { d, stroke: "var(--card)", "stroke-width": name === "gcing" ? 1.6 : 1.3 }))));
-  const PHASES = { serving: "serving", be_pulling: "serving, being pulled", sealed: "sealed for cutover", gcing: "serving, source deletion pending" };
+  const PHASES = { serving: "serving", be_pulling: "serving, being pulled", sealed: "sealed for handoff", gcing: "serving, source deletion pending" };
   const EFFECTS = ["down", "paused", "partitioned", "degraded"];
 
   function zoomOnDrag() {

@@ -14,12 +14,12 @@ use crate::health::{ActiveMove, ClusterView, Problem, ProblemKind, STUCK_MS_MIN}
 pub struct ShardHealth {
     /// The shard number.
     pub shard: u32,
-    /// The group that holds the shard now, which during a move is the source until the cutover. If no replica
+    /// The group that holds the shard now, which during a move is the source until the handoff. If no replica
     /// reports the shard, its owner in the config. 0 means none.
     pub owner: u64,
     /// Whether that group serves the shard, and has a reachable leader with a quorum.
     pub served: bool,
-    /// Whether the shard is briefly not served because a working move is handing it over.
+    /// Whether the shard is briefly not served because a working move is in its handoff.
     pub in_cutover: bool,
     /// The number of keys, or 0 if no replica reports the shard.
     pub keys: u64,
@@ -33,7 +33,7 @@ enum Cause {
     NoGroup,
     NoQuorum,
     LeaderUnreachable,
-    CutoverStuck,
+    HandoffStuck,
     NotReceived,
 }
 
@@ -65,12 +65,12 @@ pub(super) fn assess(
         let moving = moves.get(&shard);
         let (served, owner, status) = match held.get(&shard) {
             Some(&(served, gid, status)) => (served, gid, Some(status)),
-            // The source of a move holds the shard until the cutover, even if it does not report.
+            // The source of a move holds the shard until the handoff, even if it does not report.
             None => (false, moving.map_or(*assigned, |moving| moving.from), None),
         };
         let cause = match moving.filter(|_| status.is_some_and(|it| it.phase() == ShardPhase::Sealed)) {
             _ if served => None,
-            Some(moving) => cutover_failure(groups, moving),
+            Some(moving) => handoff_failure(groups, moving),
             None if *assigned == 0 => Some((Cause::NoGroup, 0)),
             None => leader_failure(groups, owner).or(Some((Cause::NotReceived, *assigned))),
         };
@@ -114,8 +114,8 @@ fn leader_failure(groups: &Groups, gid: u64) -> Option<(Cause, u64)> {
 }
 
 /// Returns why a sealed shard stays unavailable, or `None` if its target is about to serve it.
-fn cutover_failure(groups: &Groups, moving: &ActiveMove) -> Option<(Cause, u64)> {
-    let failing = (moving.failing_ms >= STUCK_MS_MIN).then_some((Cause::CutoverStuck, moving.to));
+fn handoff_failure(groups: &Groups, moving: &ActiveMove) -> Option<(Cause, u64)> {
+    let failing = (moving.failing_ms >= STUCK_MS_MIN).then_some((Cause::HandoffStuck, moving.to));
     leader_failure(groups, moving.to).or_else(|| leader_failure(groups, moving.from)).or(failing)
 }
 
@@ -139,8 +139,8 @@ fn describe(cause: Cause, shards: &[u32], gids: &[u64], readable: &[u64]) -> Pro
         Cause::LeaderUnreachable => {
             (format!("the leader of {groups} is unreachable"), "restore the connection to the leader")
         }
-        Cause::CutoverStuck => {
-            (format!("the move to {groups} is stuck in its cutover"), "remove the cause of the stuck move")
+        Cause::HandoffStuck => {
+            (format!("the move to {groups} is stuck in its handoff"), "remove the cause of the stuck move")
         }
         Cause::NotReceived => (
             format!("{groups} {has} not received {them} yet"),

@@ -356,7 +356,7 @@ fn move_is_stuck_after_it_has_failed_for_ten_seconds() {
     let health = expect(&moving(ShardPhase::BePulling, ShardPhase::Pulling, 10_000), &[stuck]);
     assert!(health.problems[0].next_step.contains("`flotilla ctl move --cancel 0`"));
     let sealed = moving(ShardPhase::Sealed, ShardPhase::Pulling, 10_000);
-    expect(&sealed, &[(ShardsUnserved, "stuck in its cutover"), stuck]);
+    expect(&sealed, &[(ShardsUnserved, "stuck in its handoff"), stuck]);
 }
 
 #[test]

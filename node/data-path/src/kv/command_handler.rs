@@ -1,4 +1,4 @@
-//! Routes a client's command to the local replica of its group, and retries it if an election or a cutover is
+//! Routes a client's command to the local replica of its group, and retries it if an election or a handoff is
 //! about to complete.
 
 use std::sync::Arc;
@@ -313,7 +313,7 @@ impl CommandHandler {
         Reply { gid: gid.get(), ..Reply::refused(Code::WrongLeader, message) }
     }
 
-    /// Attempts a command, and again after each election or cutover for which it is worth waiting.
+    /// Attempts a command, and again after each election or handoff for which it is worth waiting.
     pub(super) async fn execute_with_retry(&self, routed: &mut RoutedCommand) -> Reply {
         let _ticket = match self.wait_if_reserved(routed).await {
             Ok(ticket) => ticket,
@@ -372,12 +372,12 @@ impl CommandHandler {
         if refusal == Code::WrongLeader {
             return self.parked.wait_for_leader(&routed.group, state).await;
         }
-        let cutovers = &self.context.moves.cutovers;
-        self.parked.wait_for_shard(&routed.group, routed.shard, cutovers, routed.is_write(), state).await
+        let handoffs = &self.context.moves.handoffs;
+        self.parked.wait_for_shard(&routed.group, routed.shard, handoffs, routed.is_write(), state).await
     }
 }
 
-/// Whether a leader election or a cutover may turn this refusal into a success. Nothing was applied.
+/// Whether a leader election or a handoff may turn this refusal into a success. Nothing was applied.
 pub(super) fn is_transient(reply: &Reply) -> bool {
     matches!(reply.code(), Code::WrongGroup | Code::NotReady | Code::WrongLeader)
 }

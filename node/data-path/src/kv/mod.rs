@@ -11,7 +11,7 @@
 //! are not forwarded between nodes: the client retries.
 //!
 //! A write is acknowledged after it has been committed and applied. If its deadline passes first, the reply
-//! is `Timeout`, and the write may still be applied. During an election or a cutover, `parked` keeps a
+//! is `Timeout`, and the write may still be applied. During an election or a handoff, `parked` keeps a
 //! refused request briefly and retries it, which saves the client a backoff.
 //!
 //! `txn` coordinates the transactions that span groups or only read. `lock_queue` delays any request that

@@ -1,4 +1,4 @@
-//! Parks requests until an election or a cutover completes, so that the client need not poll the replicas.
+//! Parks requests until an election or a handoff completes, so that the client need not poll the replicas.
 //!
 //! The awaited event may happen between a request's refusal and its parking, and then nothing would wake the
 //! request. It is therefore parked only after two refusals with no change of Raft state in between, and every
@@ -18,10 +18,10 @@ use flotilla_types::ShardId;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
-use crate::shard_move::Cutovers;
+use crate::shard_move::Handoffs;
 
 /// How long a request waits for a shard that is about to arrive.
-const CUTOVER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+const HANDOFF_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request waits for an election or a leader transfer to make progress.
 const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_millis(900);
 /// A replica that has had no quorum for this long is not about to get a leader, and refuses at once.
@@ -55,7 +55,7 @@ pub struct ParkedRequests(Arc<Semaphore>);
 pub struct ParkState {
     raft_state: Option<RaftState>,
     retried_after_arrival: bool,
-    queued_behind_cutover: bool,
+    queued_behind_handoff: bool,
 }
 
 impl Default for ParkedRequests {
@@ -93,21 +93,21 @@ impl ParkedRequests {
         timeout(ELECTION_WAIT_TIMEOUT, raft_state.changed()).await.is_ok_and(|changed| changed.is_ok())
     }
 
-    /// Parks a request that was refused because the shard is not served here, if the shard's cutover to this
+    /// Parks a request that was refused because the shard is not served here, if the shard's handoff to this
     /// group is in progress.
     ///
-    /// Returns whether to retry. It returns false if no cutover is in progress, the wait timed out, or too
-    /// many requests are parked. If the cutover completed just after the refusal, the request is retried
+    /// Returns whether to retry. It returns false if no handoff is in progress, the wait timed out, or too
+    /// many requests are parked. If the handoff completed just after the refusal, the request is retried
     /// once.
     ///
     /// A write is released as soon as the shard's final chunk is in the proposal queue, because it will be
-    /// applied after that chunk. If the write is refused again, it waits for the cutover to complete, as a
+    /// applied after that chunk. If the write is refused again, it waits for the handoff to complete, as a
     /// read does.
     pub async fn wait_for_shard(
         &self,
         group: &Group<ShardKv>,
         shard: ShardId,
-        cutovers: &Cutovers,
+        handoffs: &Handoffs,
         is_write: bool,
         state: &mut ParkState,
     ) -> bool {
@@ -116,22 +116,22 @@ impl ParkedRequests {
                 && is_served_locally(group, shard);
         }
         let Ok(_permit) = self.0.try_acquire() else { return false };
-        let may_queue_behind_cutover = is_write && !std::mem::replace(&mut state.queued_behind_cutover, true);
+        let may_queue_behind_handoff = is_write && !std::mem::replace(&mut state.queued_behind_handoff, true);
         let mut raft_state = group.watch();
-        let mut cutover = cutovers.watch();
+        let mut handoff = handoffs.watch();
         let arrived = async {
             while is_arriving(group, shard)
-                && !(may_queue_behind_cutover && cutovers.contains(group.id().gid, shard))
+                && !(may_queue_behind_handoff && handoffs.contains(group.id().gid, shard))
             {
                 tokio::select! {
                     biased;
                     changed = raft_state.changed() => if changed.is_err() { return false },
-                    Ok(()) = cutover.changed() => {}
+                    Ok(()) = handoff.changed() => {}
                 }
             }
             true
         };
-        timeout(CUTOVER_WAIT_TIMEOUT, arrived).await.unwrap_or(false)
+        timeout(HANDOFF_WAIT_TIMEOUT, arrived).await.unwrap_or(false)
     }
 }
 

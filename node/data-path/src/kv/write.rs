@@ -88,7 +88,7 @@ impl CommandHandler {
         for routed in writes.iter_mut() {
             let write = routed.to_write(reservations.timestamp(gid, routed.holder, now_ms));
             routed.reply = self
-                .cutover_refusal(&machine, routed)
+                .handoff_refusal(&machine, routed)
                 .or_else(|| freeze_refusal(&machine, routed, &write))
                 .or_else(|| disk_full.as_ref().filter(|_| is_new_data(&machine, routed)).cloned());
             if routed.reply.is_none() && routed.account != UNMETERED {
@@ -193,15 +193,15 @@ impl CommandHandler {
         }
     }
 
-    /// During a cutover, rejects a write from the applied state to save a Raft round trip.
+    /// During a handoff, rejects a write from the applied state to save a Raft round trip.
     ///
     /// The write is proposed anyway if the shard's final chunk is already queued, because it will be applied
     /// after that chunk; or if this replica's leadership is uncertain, because its state may be stale.
-    fn cutover_refusal(&self, machine: &ShardKv, routed: &RoutedCommand) -> Option<Reply> {
+    fn handoff_refusal(&self, machine: &ShardKv, routed: &RoutedCommand) -> Option<Reply> {
         let group = &routed.group;
         let shard = routed.shard;
         let moving = matches!(machine.phase(shard), ShardPhase::Pulling | ShardPhase::Sealed);
-        if !moving || self.context.moves.cutovers.contains(routed.gid(), shard) {
+        if !moving || self.context.moves.handoffs.contains(routed.gid(), shard) {
             return None;
         }
         let is_leader = group.is_leader() && group.leader().is_some();

@@ -171,7 +171,7 @@ pub async fn reconcile<M: StateMachine>(
 
 impl<M: StateMachine> Reconciler<M> {
     // Drives the running actions until `deadline`. A busy group spends nearly all its time here, between two
-    // polls, and writers may be waiting for an action such as a cutover.
+    // polls, and writers may be waiting for an action such as a handoff.
     async fn drive_until(&mut self, deadline: Instant) {
         let mut timer = pin!(sleep_until(deadline));
         loop {

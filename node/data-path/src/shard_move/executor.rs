@@ -113,7 +113,7 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
 
     fn on_proposed(&self, action: &Action) -> Option<Box<dyn Send>> {
         match *action {
-            Action::Pull { shard, .. } => Some(Box::new(self.0.target.begin_cutover(shard)?)),
+            Action::Pull { shard, .. } => Some(Box::new(self.0.target.begin_handoff(shard)?)),
             Action::Expire { shard } => Some(Box::new(self.0.context.expiry.on_proposed(shard)?)),
             _ => None,
         }

@@ -9,7 +9,7 @@
 //! The target's leader drives a move. It copies the shard's rows and sessions in chunks (the base phase)
 //! while the source keeps serving, and then the rows that changed meanwhile (the delta phase). When little
 //! remains, the source *seals* the shard and stops serving it. The target commits the final chunk, starts
-//! serving, and tells the source to delete its copy. The shard is unavailable only during this *cutover*.
+//! serving, and tells the source to delete its copy. The shard is unavailable only during this *handoff*.
 //! Every chunk is committed through the target's Raft log. The scheme resembles pre-copy live migration of
 //! virtual machines (Clark et al., NSDI 2005).
 //!
@@ -21,14 +21,14 @@
 //! 4. `write_throttle` slows the writers of a shard whose move would not converge otherwise.
 //!
 //! Two optimisations save round trips: `prefetch` requests the next chunk while the current one commits, and
-//! `cutover` lets writes queue behind the final chunk. `progress` records statistics for operators.
+//! `handoff` lets writes queue behind the final chunk. `progress` records statistics for operators.
 //!
 //! None of this state is replicated, and no guarantee depends on it. A new leader resumes a move from the
 //! cursor in the group's replicated state.
 
-mod cutover;
 mod duty_cycle;
 mod executor;
+mod handoff;
 mod limiter;
 mod prefetch;
 mod progress;
@@ -36,8 +36,8 @@ mod source;
 mod target;
 mod write_throttle;
 
-pub use cutover::Cutovers;
 pub(crate) use executor::ShardKvExecutor;
+pub use handoff::Handoffs;
 pub use limiter::{MoveLimiter, MoveLimits};
 pub use progress::{MoveKey, MoveTracker, STEP_DELETING};
 pub(crate) use source::MoveSource;
@@ -57,7 +57,7 @@ pub struct ShardMoves {
     /// Slows the writers of shards that move away from this node.
     pub write_throttle: WriteThrottle,
     /// The shards whose final chunk has been proposed on this node.
-    pub cutovers: Cutovers,
+    pub handoffs: Handoffs,
     /// The node's operation counters, which tell a move how much client traffic there is.
     loads: LoadTracker,
 }
@@ -69,7 +69,7 @@ impl ShardMoves {
             progress: MoveTracker::default(),
             limiter: MoveLimiter::new(topology, limits),
             write_throttle: WriteThrottle::default(),
-            cutovers: Cutovers::default(),
+            handoffs: Handoffs::default(),
             loads,
         }
     }

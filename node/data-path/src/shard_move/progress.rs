@@ -1,4 +1,4 @@
-//! Statistics of the moves into groups that this node leads: speed, retries, the last error and the cutover
+//! Statistics of the moves into groups that this node leads: speed, retries, the last error and the handoff
 //! pause.
 //!
 //! They feed status, metrics and the preflight checks of a cloud migration, and never affect the move. They
@@ -116,7 +116,7 @@ pub struct MoveTotals {
     pub rolled_back: AtomicU64,
     pub received_bytes: AtomicU64,
     pub retries: AtomicU64,
-    /// The cutover pauses of the moves that arrived.
+    /// The handoff pauses of the moves that arrived.
     pub pauses: Histogram,
 }
 
@@ -149,7 +149,7 @@ impl MoveTracker {
         entry.progress.from = from.get();
     }
 
-    /// Records that the current chunk request also asks for the seal, which starts the cutover pause.
+    /// Records that the current chunk request also asks for the seal, which starts the handoff pause.
     pub fn on_seal_requested(&self, key: MoveKey) {
         if let Some(entry) = self.entries.lock().get_mut(&key) {
             entry.seal_requested_at.get_or_insert_with(Instant::now);
@@ -176,7 +176,7 @@ impl MoveTracker {
         }
     }
 
-    /// Records that the last received chunk was applied. The final chunk ends the cutover pause and finishes
+    /// Records that the last received chunk was applied. The final chunk ends the handoff pause and finishes
     /// the move.
     pub fn on_chunk_committed(&self, key: MoveKey) {
         let complete = self.entries.lock().get(&key).is_some_and(|entry| entry.complete);

@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::MoveKey;
-use super::cutover::CutoverGuard;
 use super::duty_cycle::{ClientTraffic, DutyCycle};
+use super::handoff::HandoffGuard;
 use super::limiter::MoveSlot;
 use super::prefetch::Prefetcher;
 use crate::NodeContext;
@@ -156,7 +156,7 @@ impl MoveTarget {
     }
 
     // A move holds its slot until the seal. A move in the delta phase that has no slot skips the queue:
-    // waiting would grow its backlog and lengthen the cutover.
+    // waiting would grow its backlog and lengthen the handoff.
     async fn acquire_slot(
         &self,
         key: MoveKey,
@@ -284,9 +284,9 @@ impl MoveTarget {
 
     /// Called when a chunk has been proposed. If it is the final one, lets the shard's writes queue behind
     /// it.
-    pub(super) fn begin_cutover(&self, shard: ShardId) -> Option<CutoverGuard> {
+    pub(super) fn begin_handoff(&self, shard: ShardId) -> Option<HandoffGuard> {
         let is_final = self.pulls.lock().get(&shard).is_some_and(|state| state.has_final_chunk);
-        is_final.then(|| self.context.moves.cutovers.begin(self.group.id().gid, shard))
+        is_final.then(|| self.context.moves.handoffs.begin(self.group.id().gid, shard))
     }
 
     /// Called when the outcome of [`Self::pull`] has been applied.

@@ -2,7 +2,7 @@
 //!
 //! In the delta phase the target copies what has changed while more changes are made. Normally each round of
 //! changes is smaller than the one before, and no writer is slowed. For each round that fails to shrink, the
-//! source group's leader halves the shard's write rate, until the remainder fits into the cutover. No write
+//! source group's leader halves the shard's write rate, until the remainder fits into the handoff. No write
 //! waits longer than `WAIT_MAX`, no write is refused, and writes to other shards are not delayed.
 
 use std::collections::BTreeMap;

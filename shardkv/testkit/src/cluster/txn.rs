@@ -22,7 +22,7 @@ pub struct Attempt {
 }
 
 impl TestCluster {
-    /// Returns the group that serves `shard`, or `None` during a cutover.
+    /// Returns the group that serves `shard`, or `None` during a handoff.
     pub fn serving_group(&mut self, shard: u32) -> Option<&mut Group> {
         self.groups.iter_mut().find(|group| group.leader.kv.txn_epoch(ShardId(shard)).is_some())
     }

@@ -116,7 +116,7 @@ fn finish_at_any_step_of_a_move_is_applied_once() {
 }
 
 #[test]
-fn neither_side_of_a_cutover_answers_for_the_shard() {
+fn neither_side_of_a_handoff_answers_for_the_shard() {
     let mut fixture = Fixture::new();
     let attempt = fixture.committed(ops(vec![append(A, b"x"), get(P)]));
     fixture.seal();

@@ -63,7 +63,7 @@ fn participant_without_a_quorum_delays_only_the_requests_that_need_it() {
 
 /// The shard moves to the primary's group, so all transactions need the same groups.
 #[test]
-fn stalled_cutover_delays_only_the_requests_that_need_its_shard() {
+fn stalled_handoff_delays_only_the_requests_that_need_its_shard() {
     simulate(async |fixture| {
         let world = Arc::downgrade(&fixture.world);
         fixture.world.failpoints.on_probe(move |probe| {

@@ -95,7 +95,7 @@ fn show(report: &MoveReport) -> Result<()> {
     let bytes = format_bytes(report.bytes);
     output::line(format_args!("{} moves, {bytes} in total, {:.0} MB/s", report.moves, report.mb_per_s))?;
     output::line(format_args!(
-        "moving shard: cutover {:.1} ms (p50), {:.1} ms (worst); {:.0} writes/s while moving",
+        "moving shard: handoff {:.1} ms (p50), {:.1} ms (worst); {:.0} writes/s while moving",
         report.cutover_p50_ms, report.cutover_max_ms, report.moving_writes_per_s
     ))?;
     output::line(format_args!(

@@ -10,9 +10,9 @@
 //! The shard alternates between two groups. Two open-loop [`Prober`]s write throughout, one to the moving
 //! shard and one to all other shards. The report distinguishes:
 //!
-//! * The *cutover*: the time between the source group's last acknowledgement and the target group's first.
+//! * The *handoff*: the time between the source group's last acknowledgement and the target group's first.
 //! * The *pause*: the moving shard's longest gap between acknowledgements anywhere in the move window. It may
-//!   have another cause than the cutover, such as a slow fsync.
+//!   have another cause than the handoff, such as a slow fsync.
 //! * The *speed*: the shard's size divided by the time from the request to the target's first
 //!   acknowledgement.
 //!
@@ -285,7 +285,7 @@ async fn measure_one_move(
 ) -> Result<MoveStats, BenchError> {
     let windows = || probers.map(Prober::open_window);
     let close = |windows: [Window; 2]| windows.map(Window::close);
-    // The cutover is timed from the source's last acknowledgement, so there must be one before the move.
+    // The handoff is timed from the source's last acknowledgement, so there must be one before the move.
     mover.wait_until("has acknowledged no write", || probers[0].served_by() != 0).await?;
     let during = windows();
     let start = Instant::now();
@@ -294,7 +294,7 @@ async fn measure_one_move(
     let elapsed = start.elapsed();
     mover.wait_settled(config).await?;
     let settled_after = start.elapsed();
-    let cutover = probers[0].cutover();
+    let handoff = probers[0].handoff();
     let writes = during[0].writes();
     // The cleanup after a move belongs to the move window, and must not inflate the baseline.
     tokio::time::sleep(plan.cooldown).await;
@@ -302,7 +302,7 @@ async fn measure_one_move(
     let observed_for = start.elapsed();
     let baseline = windows();
     tokio::time::sleep(observed_for).await;
-    Ok(MoveStats { served_after: elapsed, settled_after, writes, cutover, baseline: close(baseline), during })
+    Ok(MoveStats { served_after: elapsed, settled_after, writes, handoff, baseline: close(baseline), during })
 }
 
 #[cfg(test)]

@@ -47,14 +47,14 @@ struct ProberState {
     owner: Mutex<OwnerTracker>,
 }
 
-/// Tracks which group acknowledges the writes, in order to time the cutover.
+/// Tracks which group acknowledges the writes, in order to time the handoff.
 #[derive(Clone, Copy, Default)]
 struct OwnerTracker {
     gid: u64,
     /// The time of the latest acknowledgement, in nanoseconds since the prober started.
     last_ack_ns: u64,
     /// The gap between acknowledgements at the latest change of `gid`.
-    cutover: Duration,
+    handoff: Duration,
 }
 
 /// The statistics of a closed [`Window`].
@@ -128,8 +128,8 @@ impl Prober {
 
     /// Returns the time between the previous shard owner's last acknowledgement and the current owner's
     /// first.
-    pub fn cutover(&self) -> Duration {
-        self.shared.owner.lock().cutover
+    pub fn handoff(&self) -> Duration {
+        self.shared.owner.lock().handoff
     }
 
     /// Stops the writers, then reads and verifies every watched key.
@@ -166,7 +166,7 @@ impl Window {
 impl OwnerTracker {
     fn record_ack(&mut self, gid: u64, now: u64) {
         if self.gid != gid {
-            self.cutover = Duration::from_nanos(now.saturating_sub(self.last_ack_ns));
+            self.handoff = Duration::from_nanos(now.saturating_sub(self.last_ack_ns));
         }
         self.gid = gid;
         self.last_ack_ns = now.max(self.last_ack_ns);

@@ -1,4 +1,4 @@
-//! The results of the shard move benchmark. The parent module defines the windows, the cutover and the pause.
+//! The results of the shard move benchmark. The parent module defines the windows, the handoff and the pause.
 
 use std::fmt;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub struct MoveStats {
     /// The number of writes to the moving shard that were acknowledged within `settled_after`.
     pub writes: u64,
     /// The time from the source group's last acknowledgement to the target group's first.
-    pub cutover: Duration,
+    pub handoff: Duration,
     /// The statistics of the baseline window that followed the move.
     pub baseline: [WindowStats; 2],
     /// The statistics of the move window.
@@ -33,12 +33,12 @@ impl fmt::Display for MoveStats {
         let [moving, others] = &self.during;
         write!(
             f,
-            "served by target after {:.2} s, settled after {:.2} s, cutover {:.1} ms; \
+            "served by target after {:.2} s, settled after {:.2} s, handoff {:.1} ms; \
              moving shard: longest gap {:.1} ms (baseline {:.1} ms); \
              other shards: longest gap {:.1} ms ({:.1} ms), p99 {:.1} ms ({:.1} ms)",
             self.served_after.as_secs_f64(),
             self.settled_after.as_secs_f64(),
-            ms(self.cutover),
+            ms(self.handoff),
             ms(moving.longest_gap),
             ms(self.baseline[0].longest_gap),
             ms(others.longest_gap),
@@ -63,7 +63,7 @@ pub struct MoveReport {
     pub mb_per_s: f64,
     /// The median time between the source group's last acknowledgement and the target group's first.
     pub cutover_p50_ms: f64,
-    /// The longest such cutover.
+    /// The longest such handoff.
     pub cutover_max_ms: f64,
     /// The median of the moving shard's longest gap per move.
     pub pause_p50_ms: f64,
@@ -115,8 +115,8 @@ impl MoveReport {
             moves: u32::try_from(moves.len()).unwrap_or(u32::MAX),
             bytes,
             mb_per_s: mb_per_s(bytes, moves.iter().map(|stats| stats.served_after).sum()),
-            cutover_p50_ms: median(|stats| ms(stats.cutover)),
-            cutover_max_ms: worst(|stats| ms(stats.cutover)),
+            cutover_p50_ms: median(|stats| ms(stats.handoff)),
+            cutover_max_ms: worst(|stats| ms(stats.handoff)),
             pause_p50_ms: median(|stats| ms(stats.during[0].longest_gap)),
             pause_max_ms: worst(|stats| ms(stats.during[0].longest_gap)),
             other_gap_max_ms: worst(|stats| ms(stats.during[1].longest_gap)),
@@ -159,7 +159,7 @@ mod tests {
             served_after: Duration::from_secs(1),
             settled_after: Duration::from_secs(1),
             writes: 1,
-            cutover: Duration::ZERO,
+            handoff: Duration::ZERO,
             baseline: [window(1), window(after)],
             during: [window(500), window(during)],
         }

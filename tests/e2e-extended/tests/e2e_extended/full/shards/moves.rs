@@ -57,7 +57,7 @@ async fn status_matches_reads_throughout_a_move() {
     loop {
         let before = fixture.cluster.view().await;
         verify::check_single_owner(&before).unwrap_or_else(|reason| panic!("{reason}"));
-        // A read of a sealed shard (one that the source has stopped serving) waits for the cutover, in which
+        // A read of a sealed shard (one that the source has stopped serving) waits for the handoff, in which
         // case the two views differ.
         let response = fixture.client.read(key.clone()).await.unwrap();
         assert_read_matches_status(&before, &fixture.cluster.view().await, shard, &response);

@@ -155,7 +155,7 @@ def large_cluster_with_hostile_messages(page):
     )
     page.route("**/api/overview", lambda route: route.fulfill(json=overview))
     expect(page.locator(".map [role=option]")).to_have_count(4096)
-    expect(page.locator(".move [aria-current=step]")).to_have_text(["Cutover", "Cleanup"])
+    expect(page.locator(".move [aria-current=step]")).to_have_text(["Handoff", "Cleanup"])
     expect(page.locator(".problems code")).to_have_text(MARKUP)
     expect(page.locator("#injected")).to_have_count(0)
     expect(page.locator("#nodes tbody tr").first).to_contain_text("Node 77")

@@ -1,7 +1,7 @@
 //! Tracks the shards whose final chunk is in this node's proposal queue.
 //!
 //! A write that is proposed after the final chunk is applied after it, when the shard already serves. So the
-//! shard's writers need not wait for the chunk to commit, which shortens the cutover by one Raft round trip.
+//! shard's writers need not wait for the chunk to commit, which shortens the handoff by one Raft round trip.
 //!
 //! This is only a hint. A write that is applied too early is refused by the state machine, as usual.
 
@@ -11,27 +11,27 @@ use std::sync::Arc;
 use flotilla_types::{GroupId, ShardId};
 use tokio::sync::watch;
 
-/// The cutovers in progress on this node, by target group and shard. Cheap to clone.
+/// The handoffs in progress on this node, by target group and shard. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Cutovers(Arc<watch::Sender<BTreeSet<(GroupId, ShardId)>>>);
+pub struct Handoffs(Arc<watch::Sender<BTreeSet<(GroupId, ShardId)>>>);
 
-/// Ends a cutover when it is dropped, which happens once the final chunk is applied or its proposal fails.
-pub struct CutoverGuard {
-    cutovers: Cutovers,
+/// Ends a handoff when it is dropped, which happens once the final chunk is applied or its proposal fails.
+pub struct HandoffGuard {
+    handoffs: Handoffs,
     key: (GroupId, ShardId),
 }
 
-impl Drop for CutoverGuard {
+impl Drop for HandoffGuard {
     fn drop(&mut self) {
-        self.cutovers.0.send_if_modified(|cutovers| cutovers.remove(&self.key));
+        self.handoffs.0.send_if_modified(|handoffs| handoffs.remove(&self.key));
     }
 }
 
-impl Cutovers {
+impl Handoffs {
     /// Records that the final chunk of `shard` is in the proposal queue of group `gid`.
-    pub fn begin(&self, gid: GroupId, shard: ShardId) -> CutoverGuard {
-        self.0.send_if_modified(|cutovers| cutovers.insert((gid, shard)));
-        CutoverGuard { cutovers: self.clone(), key: (gid, shard) }
+    pub fn begin(&self, gid: GroupId, shard: ShardId) -> HandoffGuard {
+        self.0.send_if_modified(|handoffs| handoffs.insert((gid, shard)));
+        HandoffGuard { handoffs: self.clone(), key: (gid, shard) }
     }
 
     /// Returns whether the final chunk of `shard` is in the proposal queue of group `gid`.
@@ -39,7 +39,7 @@ impl Cutovers {
         self.0.borrow().contains(&(gid, shard))
     }
 
-    /// Subscribes to the set of cutovers.
+    /// Subscribes to the set of handoffs.
     pub fn watch(&self) -> watch::Receiver<BTreeSet<(GroupId, ShardId)>> {
         self.0.subscribe()
     }
