@@ -484,9 +484,9 @@ compare_continuous() {
         | "  maximum latency: " + join(" and ")'
     awk '/^flotilla_cut_attempts_total/ { cuts += sign * $2; if (/"valid"/) valid += sign * $2 }
         /^flotilla_write_hold_seconds_total/ { seconds += sign * $2 }
-        /^flotilla_write_holds_total/ { holds += sign * $2 }
-        END { printf "  valid cuts: %d of %d attempts; %d write holds of %.1f ms on average\n",
-            valid, cuts, holds, holds ? 1000 * seconds / holds : 0 }' \
+        /^flotilla_write_holds_total/ { pauses += sign * $2 }
+        END { printf "  valid cuts: %d of %d attempts; %d write pauses of %.1f ms on average\n",
+            valid, cuts, pauses, pauses ? 1000 * seconds / pauses : 0 }' \
         sign=-1 "$dir/metrics-before" sign=1 "$dir/metrics-after"
     print_point_ages
 }

@@ -54,7 +54,7 @@ impl FreezeService for FreezeHandler {
             (_, None) => Err(invalid(gid, "the request has no step")),
             (None, _) => Err(wrong_leader(gid, None)),
             (Some(group), Some(step)) => {
-                self.context.replicas.write_holds.step(&group, step, &self.context.env.spawner).await
+                self.context.replicas.write_pauses.step(&group, step, &self.context.env.spawner).await
             }
         };
         Ok(Response::new(match result {

@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use flotilla_node_data::replica::write_hold::WriteHolds;
+use flotilla_node_data::replica::write_pause::WritePauses;
 
 use super::page::{Page, label, load};
 
-pub fn encode(page: &mut Page<'_>, holds: &WriteHolds) -> fmt::Result {
-    let attempts = [("valid", &holds.valid_cuts), ("failed", &holds.failed_cuts)];
+pub fn encode(page: &mut Page<'_>, pauses: &WritePauses) -> fmt::Result {
+    let attempts = [("valid", &pauses.valid_cuts), ("failed", &pauses.failed_cuts)];
     page.counters(
         "flotilla_cut_attempts_total",
         "Attempts of this node to take a consistent cut for a continuous backup.",
@@ -15,12 +15,12 @@ pub fn encode(page: &mut Page<'_>, holds: &WriteHolds) -> fmt::Result {
     )?;
     page.counter(
         "flotilla_write_holds_total",
-        "Times that the groups that this node leads held their writes for a cut.",
-        load(&holds.count),
+        "Times that the groups that this node leads paused their writes for a cut.",
+        load(&pauses.count),
     )?;
     page.counter(
         "flotilla_write_hold_seconds_total",
-        "Time for which the groups that this node leads held their writes for a cut.",
-        holds.total_duration.lock().as_secs_f64(),
+        "Time for which the groups that this node leads paused their writes for a cut.",
+        pauses.total_duration.lock().as_secs_f64(),
     )
 }

@@ -108,7 +108,7 @@ impl Collector for Sources {
         if report.certificate_expires_ms.is_some() {
             shares::encode(page, &report.shares)?;
         }
-        cuts::encode(page, &self.context.replicas.write_holds)?;
+        cuts::encode(page, &self.context.replicas.write_pauses)?;
         watches::encode(page, &self.context.watches, &self.context.quota)?;
         replicas::encode(page, &self.context, &report)?;
         storage::encode(page, &self.context, &report)?;

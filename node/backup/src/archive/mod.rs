@@ -1,6 +1,6 @@
 //! The archiver, which runs a continuous backup on the controller's leader. One round adds one point:
 //!
-//! 1. Read the chain's last point from the target. While the target is down, no write is held.
+//! 1. Read the chain's last point from the target. While the target is down, no write is paused.
 //! 2. Take a cut. It comes second, so that it is not older than that point.
 //! 3. Have the nodes upload the rows that changed in between (`increment`, [`writer`]).
 //! 4. Write the point, create-only. This commits it, and fences a deposed leader.
@@ -114,7 +114,7 @@ fn leader_state(context: &BackupContext) -> Option<Arc<ShardCtrler>> {
     Some(group.machine()).filter(|state| state.registry().blocking_recovery().is_none())
 }
 
-/// Keeps a deposed leader from holding writes, and from stopping the chain of its successor.
+/// Keeps a deposed leader from pausing writes, and from stopping the chain of its successor.
 async fn confirm_leadership(context: &BackupContext) -> Result<(), RoundError> {
     let group = context.replicas.controller().ok_or(RoundError::NotLeader)?;
     group.confirm_leadership().await.then_some(()).ok_or(RoundError::NotLeader)
@@ -135,7 +135,7 @@ fn fenced_cutover(backups: &Backups) -> u64 {
     backups.cutover.as_ref().filter(|_| is_fenced).map_or(0, |cutover| cutover.id)
 }
 
-/// A point whose cut is taken. It outlives a failed round, so that a retry neither holds writes again nor
+/// A point whose cut is taken. It outlives a failed round, so that a retry neither pauses writes again nor
 /// repeats uploads.
 struct PendingPoint {
     increment: Increment,

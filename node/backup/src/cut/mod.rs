@@ -5,16 +5,16 @@
 //! has finished without a write, or its shard's counter would differ. The first round may be stale, because
 //! counters never decrease. The second is linearizable, and only the group that serves a shard reports it.
 //!
-//! An idle or frozen cluster needs no more. In a busy one, a *write hold* keeps the counters from changing:
+//! An idle or frozen cluster needs no more. In a busy one, a *write pause* keeps the counters from changing:
 //!
 //! | Round     | Each group's leader                                                              |
 //! |-----------|----------------------------------------------------------------------------------|
 //! | `Drain`   | refuses `Prepare`, and answers when it has no intent. All other commands pass.   |
 //! | `Pause`   | stops proposing, and answers with its counters when its entries are applied.     |
-//! | `Confirm` | answers with its counters after a ReadIndex round, and ends the hold.            |
+//! | `Confirm` | answers with its counters after a ReadIndex round, and ends the write pause.     |
 //!
-//! Safety does not depend on the hold. It is in memory and ends by itself, so a crash, an election or a move
-//! can only fail an attempt. [`hold`] is the leaders' side.
+//! Safety does not depend on the write pause. It is in memory and ends by itself, so a crash, an election or
+//! a move can only fail an attempt. [`WritePauses`] is the leaders' side.
 
 pub mod backlog;
 
@@ -27,7 +27,7 @@ use flotilla_node_data::controller::topology::Topology;
 use flotilla_node_data::replica::Replicas;
 use flotilla_node_data::replica::group_client::GroupClient;
 use flotilla_node_data::replica::reconciler::ActionError;
-use flotilla_node_data::replica::write_hold::{HOLD_LIMIT_MAX, WriteHolds};
+use flotilla_node_data::replica::write_pause::{PAUSE_LIMIT_MAX, WritePauses};
 use flotilla_proto::freeze_v1::cut_request::Step;
 use flotilla_proto::freeze_v1::{CutRequest, ShardPosition};
 use flotilla_proto::kv_v1::{Archive, ShardClock};
@@ -38,11 +38,12 @@ use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 
-/// The shortest limit of a hold. Writes wait this long only if a node fails during the hold.
-const HOLD_LIMIT_MIN: Duration = Duration::from_millis(250);
-/// The limit of a hold is this multiple of the time that the previous one took.
-const HOLD_LIMIT_FACTOR: u32 = 3;
-/// After a failed hold, writes flow for a multiple of its duration. It doubles with each failure, up to this.
+/// The shortest limit of a write pause. Writes wait this long only if a node fails meanwhile.
+const PAUSE_LIMIT_MIN: Duration = Duration::from_millis(250);
+/// The limit of a write pause is this multiple of the time that the previous one took.
+const PAUSE_LIMIT_FACTOR: u32 = 3;
+/// After a failed write pause, writes flow for a multiple of its duration. It doubles with each failure, up
+/// to this.
 const BACKOFF_FACTOR_MAX: u32 = 16;
 /// The number of attempts of one call.
 const ATTEMPTS_MAX: u32 = 4;
@@ -76,14 +77,14 @@ type Round = BTreeMap<u32, (GroupId, ShardPosition)>;
 pub struct Cutter {
     peers: GroupClient,
     topology: Topology,
-    holds: Arc<WriteHolds>,
+    pauses: Arc<WritePauses>,
     /// The groups that served shards in the last attempt.
     groups: BTreeSet<GroupId>,
-    hold_limit: Duration,
+    pause_limit: Duration,
     backoff_factor: u32,
-    /// Until when no hold may begin, and why the last one failed.
+    /// Until when no write pause may begin, and why the last one failed.
     backoff: Option<(Instant, ActionError)>,
-    /// The shards and prepare numbers of the intents that were already open before the last hold.
+    /// The shards and prepare numbers of the intents that were already open before the last write pause.
     old_intents: BTreeSet<(u32, u64)>,
 }
 
@@ -93,9 +94,9 @@ impl Cutter {
         Self {
             peers: peers.for_small_calls(),
             topology,
-            holds: replicas.write_holds.clone(),
+            pauses: replicas.write_pauses.clone(),
             groups: BTreeSet::new(),
-            hold_limit: HOLD_LIMIT_MIN,
+            pause_limit: PAUSE_LIMIT_MIN,
             backoff_factor: 1,
             backoff: None,
             old_intents: BTreeSet::new(),
@@ -106,12 +107,13 @@ impl Cutter {
     /// keeps the later changes until they are released or exceed `backlog_bytes_max`.
     ///
     /// # Errors
-    /// Fails if a shard is unavailable, a transaction stays open, or the hold does not last long enough.
+    /// Fails if a shard is unavailable, a transaction stays open, or the write pause does not last long
+    /// enough.
     pub async fn take_cut(&mut self, backlog_bytes_max: u64) -> Result<Cut, ActionError> {
         let mut attempts = 0;
         loop {
             let result = self.attempt(backlog_bytes_max).await;
-            let counter = if result.is_ok() { &self.holds.valid_cuts } else { &self.holds.failed_cuts };
+            let counter = if result.is_ok() { &self.pauses.valid_cuts } else { &self.pauses.failed_cuts };
             counter.fetch_add(1, Ordering::Relaxed);
             attempts += 1;
             if result.is_ok() || attempts == ATTEMPTS_MAX {
@@ -145,7 +147,7 @@ impl Cutter {
     }
 
     async fn attempt(&mut self, backlog_bytes_max: u64) -> Result<Cut, ActionError> {
-        // The rounds without a hold also find an unavailable group before any write waits for it.
+        // The rounds without a write pause also find an unavailable group before any write waits for it.
         let first = self.find_shards(backlog_bytes_max).await?;
         self.groups = first.values().map(|(gid, _)| *gid).collect();
         let second = self.round(&self.groups, Step::Confirm(true)).await?;
@@ -163,10 +165,11 @@ impl Cutter {
             return Err(cause.clone());
         }
         self.old_intents = intents;
-        let result = self.rounds_with_hold().await.and_then(|(held, last)| validate(shards, &held, &last));
-        let elapsed = started.elapsed().min(HOLD_LIMIT_MAX);
-        let limit = (elapsed * HOLD_LIMIT_FACTOR).max(self.hold_limit / 2);
-        self.hold_limit = limit.clamp(HOLD_LIMIT_MIN, HOLD_LIMIT_MAX);
+        let result =
+            self.rounds_with_pause().await.and_then(|(paused, last)| validate(shards, &paused, &last));
+        let elapsed = started.elapsed().min(PAUSE_LIMIT_MAX);
+        let limit = (elapsed * PAUSE_LIMIT_FACTOR).max(self.pause_limit / 2);
+        self.pause_limit = limit.clamp(PAUSE_LIMIT_MIN, PAUSE_LIMIT_MAX);
         let until = Instant::now() + elapsed * self.backoff_factor;
         self.backoff = result.as_ref().err().map(|cause| (until, cause.clone()));
         self.backoff_factor =
@@ -193,21 +196,21 @@ impl Cutter {
         Err(failure)
     }
 
-    async fn rounds_with_hold(&self) -> Result<(Round, Round), ActionError> {
-        let limit_ms = self.hold_limit.as_millis() as u64;
-        let held = match self.held_round(Step::DrainMs(limit_ms)).await {
-            Ok(_) => self.held_round(Step::PauseMs(limit_ms)).await,
+    async fn rounds_with_pause(&self) -> Result<(Round, Round), ActionError> {
+        let limit_ms = self.pause_limit.as_millis() as u64;
+        let paused = match self.limited_round(Step::DrainMs(limit_ms)).await {
+            Ok(_) => self.limited_round(Step::PauseMs(limit_ms)).await,
             failed => failed,
         };
-        // This ends the hold, so it is also sent after a failure.
+        // This ends the write pause, so it is also sent after a failure.
         let last = self.round(&self.groups, Step::Confirm(true)).await;
-        Ok((held?, last?))
+        Ok((paused?, last?))
     }
 
-    async fn held_round(&self, step: Step) -> Result<Round, ActionError> {
-        let limit_ms = self.hold_limit.as_millis();
+    async fn limited_round(&self, step: Step) -> Result<Round, ActionError> {
+        let limit_ms = self.pause_limit.as_millis();
         let late = |_| ActionError(format!("a group did not finish its writes within {limit_ms} ms"));
-        timeout(self.hold_limit, self.round(&self.groups, step)).await.map_err(late)?
+        timeout(self.pause_limit, self.round(&self.groups, step)).await.map_err(late)?
     }
 
     async fn round(&self, groups: &BTreeSet<GroupId>, step: Step) -> Result<Round, ActionError> {

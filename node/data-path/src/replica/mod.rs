@@ -10,7 +10,7 @@
 //! * `shutdown` transfers leaderships and closes the replicas gracefully.
 //! * `watcher` logs changes of leaders, quorums and reachability, and `quorum` explains a missing quorum.
 //! * `comparison` compares the digests of each replica with another member's, in the background.
-//! * `write_hold` pauses a group's writes for a cut of a continuous backup.
+//! * `write_pause` pauses a group's writes for a cut of a continuous backup.
 //! * `group_client` is the client by which one group calls another.
 //!
 //! A replica is identified by its gid, the group's incarnation and its member id, and is bound to one disk
@@ -26,7 +26,7 @@ pub(crate) mod recheck;
 pub mod reconciler;
 mod shutdown;
 pub(crate) mod watcher;
-pub mod write_hold;
+pub mod write_pause;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::replica::write_hold::WriteHolds;
+use crate::replica::write_pause::WritePauses;
 
 /// Why a replica failed to open or has stopped.
 #[derive(Clone)]
@@ -81,8 +81,8 @@ pub struct Replicas {
     open_count: Arc<AtomicU64>,
     /// Wakes the tasks of the leaders; see [`recheck`].
     recheck: watch::Sender<()>,
-    /// The write holds of the groups that this node leads.
-    pub write_holds: Arc<WriteHolds>,
+    /// The write pauses of the groups that this node leads.
+    pub write_pauses: Arc<WritePauses>,
 }
 
 impl Replicas {

@@ -20,7 +20,7 @@ pub(super) async fn inject(world: &World, deadline: Instant) {
     let has = |class| world.plan.classes.contains(&class);
     // A cut can be wrong only if clients complete a write in a group that has answered, and then one in a
     // group that has not. Slow links delay those writes too, so only the cut's requests are delayed here.
-    // Some of them arrive after the write hold has ended.
+    // Some of them arrive after the write pause has ended.
     if has(FaultClass::Failpoints) || has(FaultClass::Network) && rng.permille(500) {
         world.net.set_slow_method(Some("Cut"));
     }

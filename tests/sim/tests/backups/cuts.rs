@@ -1,4 +1,4 @@
-//! The cuts of a continuous backup, their write hold, and the limit of a group's backlog.
+//! The cuts of a continuous backup, their write pause, and the limit of a group's backlog.
 
 use flotilla_cloud_migration::{BackupSchedule, JobTarget};
 use flotilla_proto::freeze_v1::CutRequest;
@@ -54,13 +54,13 @@ fn points_are_added_during_a_freeze() {
 }
 
 #[test]
-fn abandoned_hold_ends_by_itself() {
+fn abandoned_write_pause_ends_by_itself() {
     simulate(1, &[1, 2, 3], async |world, client| {
-        assert!(!send(&world, Step::PauseMs(300)).await, "a late pause must not start a hold");
+        assert!(!send(&world, Step::PauseMs(300)).await, "a late step must not start a write pause");
         assert!(send(&world, Step::DrainMs(3000)).await && send(&world, Step::PauseMs(300)).await);
         let started = Instant::now();
         client.put("key", "value").await.expect("a write");
-        assert!((250..400).contains(&started.elapsed().as_millis()), "held for {:?}", started.elapsed());
+        assert!((250..400).contains(&started.elapsed().as_millis()), "paused for {:?}", started.elapsed());
     });
 }
 
@@ -88,7 +88,7 @@ fn archiving_without_a_continuous_backup_ends_far_below_its_limit() {
 }
 
 #[test]
-fn held_renewal_precedes_the_expiry_of_its_key() {
+fn paused_renewal_precedes_the_expiry_of_its_key() {
     simulate(1, &[1, 2, 3], async |world, client| {
         client.put_with_ttl("key", "value", 100 * SECOND).await.expect("a write");
         assert!(send(&world, Step::DrainMs(3000)).await && send(&world, Step::PauseMs(3000)).await);
@@ -98,11 +98,11 @@ fn held_renewal_precedes_the_expiry_of_its_key() {
         let renewal = Kind::Write(Write { id, op: Some(Op { kind }), now_ms, ..Write::default() });
         let expiry = Kind::Expire(Tick { shard: 0, now_ms: now_ms + 200_000 });
         let group = leader_replica(&world, 1);
-        let mut held = join_all([renewal, expiry].map(|kind| group.propose(Command { kind: Some(kind) })));
-        assert!(timeout(SECOND / 5, &mut held).await.is_err(), "the commands were not held");
+        let mut waiting = join_all([renewal, expiry].map(|kind| group.propose(Command { kind: Some(kind) })));
+        assert!(timeout(SECOND / 5, &mut waiting).await.is_err(), "the commands did not wait");
 
         assert!(send(&world, Step::Confirm(true)).await);
-        for response in held.await {
+        for response in waiting.await {
             assert_eq!(response.expect("a commit").reply.expect("a reply").code(), Code::Ok);
         }
         assert!(client.get("key").await.expect("a read").is_some());

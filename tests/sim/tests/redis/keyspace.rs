@@ -313,7 +313,7 @@ fn renewal_across_groups_and_that_of_a_lock_outlast_a_freeze() {
 }
 
 #[test]
-fn renewal_across_groups_outlasts_the_write_hold_of_a_cut() {
+fn renewal_across_groups_outlasts_the_write_pause_of_a_cut() {
     const TTL: Duration = Duration::from_millis(500);
     let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
     scripted::with_cluster(plan, async |world, client| {

@@ -10,13 +10,13 @@ use flotilla_types::{ShardId, shard_of_key};
 use crate::kv::command_handler::CommandHandler;
 use crate::kv::quota::read_local;
 
-/// The time in which a coordinator retries and commits a transaction that a write hold has refused.
+/// The time in which a coordinator retries and commits a transaction that a write pause has refused.
 const NEXT_ATTEMPT_MS: u64 = 200;
 /// The grace period of its renewals. It is longer, so that not every attempt has to extend it.
 const GRACE_MS: u64 = 300;
 
 impl CommandHandler {
-    /// Begins or extends a grace period in each shard in which `part`, which a write hold delays, renews a
+    /// Begins or extends a grace period in each shard in which `part`, which a write pause delays, renews a
     /// key that could expire before the next attempt.
     pub(in crate::kv) async fn protect_renewals(&self, group: &Group<ShardKv>, part: &Txn) {
         let now_ms = group.command_timestamp().await;

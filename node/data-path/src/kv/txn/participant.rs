@@ -109,7 +109,7 @@ impl CommandHandler {
             ticket.wait(group, |machine| machine.prepare_lock_conflict(prepare)).await?;
             let now_ms = group.command_timestamp().await;
             let now_ms = self.context.transactions.reservations().timestamp(group.id().gid, holder, now_ms);
-            if let Err(refusal) = self.context.replicas.write_holds.check_prepare(group.id().gid) {
+            if let Err(refusal) = self.context.replicas.write_pauses.check_prepare(group.id().gid) {
                 Box::pin(self.protect_renewals(group, part)).await;
                 return Err(refusal);
             }

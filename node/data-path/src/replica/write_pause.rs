@@ -1,6 +1,6 @@
-//! A group leader's part in a cut of a continuous backup: the write hold.
+//! A group leader's part in a cut of a continuous backup: the write pause.
 //!
-//! Held commands wait in the group's proposal queue with their timestamps, and keep their order. A held
+//! Commands wait in the group's proposal queue with their timestamps, and keep their order. A waiting
 //! renewal of a TTL therefore precedes every command that could expire its key. A transaction across groups
 //! is refused instead, so the keys that it renews get a grace period if they need one.
 
@@ -24,15 +24,15 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::kv::reply::{commit, read_refusal, wrong_leader};
 
-/// The longest time for which one step holds writes. It is below the time that a proposal may be queued.
-pub const HOLD_LIMIT_MAX: Duration = Duration::from_secs(3);
+/// The longest time for which one step pauses writes. It is below the time that a proposal may be queued.
+pub const PAUSE_LIMIT_MAX: Duration = Duration::from_secs(3);
 /// How often a leader checks whether its intents have finished.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The write holds of the groups that a node leads, and the node's metrics of cuts.
+/// The write pauses of the groups that a node leads, and the node's metrics of cuts.
 #[derive(Default)]
-pub struct WriteHolds {
-    groups: Mutex<BTreeMap<GroupId, WriteHold>>,
+pub struct WritePauses {
+    groups: Mutex<BTreeMap<GroupId, WritePause>>,
     /// How often groups have paused their proposals.
     pub count: AtomicU64,
     /// For how long they have done so.
@@ -43,28 +43,28 @@ pub struct WriteHolds {
     pub failed_cuts: AtomicU64,
 }
 
-struct WriteHold {
+struct WritePause {
     until: Instant,
     /// Dropping this resumes the group's proposals.
     _resume: oneshot::Sender<()>,
 }
 
-impl WriteHolds {
+impl WritePauses {
     /// Checks that group `gid` may propose a `Prepare`. It must not wait, because its attempt may have
     /// intents that another group is waiting for.
     ///
     /// # Errors
-    /// Returns `KeyReserved` during a hold. The coordinator then releases its locks and retries.
+    /// Returns `KeyReserved` during a write pause. The coordinator then releases its locks and retries.
     pub fn check_prepare(&self, gid: GroupId) -> Result<(), Reply> {
-        if self.is_held(gid) {
-            let message = "a continuous backup is holding transactions for a moment: retry";
+        if self.is_active(gid) {
+            let message = "a continuous backup is pausing transactions for a moment: retry";
             return Err(Reply { write_hold: true, ..Reply::refused(Code::KeyReserved, message) });
         }
         Ok(())
     }
 
-    fn is_held(&self, gid: GroupId) -> bool {
-        self.groups.lock().get(&gid).is_some_and(|hold| hold.until > Instant::now())
+    fn is_active(&self, gid: GroupId) -> bool {
+        self.groups.lock().get(&gid).is_some_and(|pause| pause.until > Instant::now())
     }
 
     /// Executes one step, and returns the archived shards that the group then serves.
@@ -86,10 +86,10 @@ impl WriteHolds {
             Step::Archive(command) => archive(group, command).await?,
             Step::DrainMs(limit_ms) => {
                 let (until, _) = self.begin(gid, limit_ms);
-                timeout_at(until, drain(group)).await.map_err(|_| hold_ended())?;
+                timeout_at(until, drain(group)).await.map_err(|_| pause_ended())?;
             }
-            // Nothing would end a pause that arrives after its `Confirm`.
-            Step::PauseMs(_) if !self.is_held(gid) => return Err(hold_ended()),
+            // Nothing would end a `Pause` that arrives after its `Confirm`.
+            Step::PauseMs(_) if !self.is_active(gid) => return Err(pause_ended()),
             Step::PauseMs(limit_ms) => self.pause(group, limit_ms, spawner).await?,
             Step::Confirm(_) => {
                 let confirmed = group.read_barrier().await;
@@ -101,14 +101,14 @@ impl WriteHolds {
         Ok(positions(&group.machine()))
     }
 
-    // Replaces the group's hold. Returns its deadline, and a channel that closes if it ends earlier.
+    // Replaces the group's write pause. Returns its deadline, and a channel that closes if it ends earlier.
     fn begin(&self, gid: GroupId, limit_ms: u64) -> (Instant, oneshot::Receiver<()>) {
         let now = Instant::now();
-        let until = now + Duration::from_millis(limit_ms).min(HOLD_LIMIT_MAX);
+        let until = now + Duration::from_millis(limit_ms).min(PAUSE_LIMIT_MAX);
         let (resume, ended) = oneshot::channel();
         let mut groups = self.groups.lock();
-        groups.retain(|_, hold| hold.until > now);
-        groups.insert(gid, WriteHold { until, _resume: resume });
+        groups.retain(|_, pause| pause.until > now);
+        groups.insert(gid, WritePause { until, _resume: resume });
         (until, ended)
     }
 
@@ -122,22 +122,22 @@ impl WriteHolds {
         let (until, ended) = self.begin(group.id().gid, limit_ms);
         let (on_paused, paused) = oneshot::channel();
         let group = group.clone();
-        let holds = self.clone();
+        let pauses = self.clone();
         spawner.spawn(async move {
             tokio::select! {
                 biased;
                 _ = timeout_at(until, ended) => {}
                 () = group.pause_proposals(on_paused) => {}
             }
-            holds.count.fetch_add(1, Ordering::Relaxed);
-            *holds.total_duration.lock() += started.elapsed();
+            pauses.count.fetch_add(1, Ordering::Relaxed);
+            *pauses.total_duration.lock() += started.elapsed();
         });
-        paused.await.map_err(|_| hold_ended())
+        paused.await.map_err(|_| pause_ended())
     }
 }
 
-fn hold_ended() -> Reply {
-    Reply::refused(Code::NotReady, "the write hold ended before the writes in flight had finished: retry")
+fn pause_ended() -> Reply {
+    Reply::refused(Code::NotReady, "the write pause ended before the writes in flight had finished: retry")
 }
 
 async fn drain(group: &Group<ShardKv>) {
