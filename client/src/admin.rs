@@ -293,8 +293,9 @@ impl Admin {
         self.send_drain(Drain { node, undo: true, force: false }).await
     }
 
-    /// Removes a dead or drained node from the registry, and fences its disk: if the node is running or
-    /// starts again, it exits and keeps its data. The node id may be used again with an empty data directory.
+    /// Removes a dead or drained node from the registry, and decommissions its disk: if the node is running
+    /// or starts again, it exits and keeps its data. The node id may be used again with an empty data
+    /// directory.
     ///
     /// # Errors
     /// [`ClientError::Admin`] if the node never registered, is running and not drained, or still hosts a

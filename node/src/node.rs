@@ -64,7 +64,8 @@ impl Node {
     /// # Errors
     /// Returns [`NodeError::Options`] for an invalid option, [`NodeError::Network`] if a port cannot be
     /// bound, [`NodeError::Store`] or [`NodeError::File`] if the data directory cannot be used, and
-    /// [`NodeError::Fenced`] if it belongs to a removed or replaced node or is a copy of a running node's.
+    /// [`NodeError::DiskRejected`] if it belongs to a removed or replaced node or is a copy of a running
+    /// node's.
     pub fn start(options: NodeOptions, env: Environment) -> BoxFuture<'static, Result<Self, NodeError>> {
         let memory = limits::memory_budget(&options.settings, &env.memory);
         let rocks = RocksOptions {

@@ -25,8 +25,8 @@
 //! - A member id is issued once, for one (group, node, disk), and is never reused. A node that registers with
 //!   a different disk keeps its replicas, but they get new member ids and join Raft as new members. If the
 //!   old disk returns before the membership change has finished, its member is reinstated. Afterwards it is
-//!   fenced ([`fence_reason`]). A new disk is not accepted while a shard group's quorum depends on the old
-//!   one.
+//!   decommissioned ([`decommission_reason`]). A new disk is not accepted while a shard group's quorum
+//!   depends on the old one.
 //! - The registry revision increases by one with each command that changes the registry, including a group's
 //!   progress report.
 //! - A refused command changes nothing except the response cache. A repeated request id gets the cached
@@ -58,7 +58,7 @@
 
 mod address;
 mod apply;
-mod fencing;
+mod decommission;
 mod gc;
 pub mod growth;
 pub mod leader_balance;
@@ -76,7 +76,7 @@ mod write_batch;
 pub use address::is_wildcard as is_wildcard_address;
 pub use api::{Code, Command, ConfigLookup, ControllerStatus, Query, QueryResult, Response};
 pub use apply::recovery::RECOVERY_STEP;
-pub use fencing::fence_reason;
+pub use decommission::decommission_reason;
 pub use flotilla_cloud_migration as migration;
 pub use flotilla_messages::ctrl as api;
 pub use options::Options;

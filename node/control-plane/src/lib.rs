@@ -28,7 +28,7 @@ use tonic::Status;
 use tonic::service::RoutesBuilder;
 
 use crate::controller::bootstrap::{BootstrapHandler, commit_plan};
-use crate::controller::fencing::FenceChecks;
+use crate::controller::self_checks::SelfChecks;
 use crate::controller::service::ControllerHandler;
 use crate::controller::topology_watch::TopologyWatcher;
 use crate::controller::{config_poll, register};
@@ -75,10 +75,10 @@ impl ControlPlane {
     /// Checks that the node may open its replicas. It listens for other nodes at `peer_addr`.
     ///
     /// # Errors
-    /// Returns [`NodeError::Fenced`] if the data directory belongs to a removed or replaced node, or is a
-    /// copy of a running node's.
+    /// Returns [`NodeError::DiskRejected`] if the data directory belongs to a removed or replaced node, or is
+    /// a copy of a running node's.
     pub fn check_data_directory(&self, peer_addr: SocketAddr) -> BoxFuture<'static, Result<(), NodeError>> {
-        let checks = FenceChecks { context: self.context.clone() };
+        let checks = SelfChecks { context: self.context.clone() };
         Box::pin(async move { checks.before_opening(peer_addr).await })
     }
 
@@ -109,7 +109,7 @@ impl ControlPlane {
         self.context.env.spawner.spawn(async move {
             let error = tokio::select! {
                 Err(error) = register::keep_registered(&context) => error,
-                error = FenceChecks { context: context.clone() }.run() => error,
+                error = SelfChecks { context: context.clone() }.run() => error,
             };
             context.fail(error);
         });

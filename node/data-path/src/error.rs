@@ -42,7 +42,7 @@ pub enum NodeError {
     },
     /// The data directory must not be used: its node was removed or replaced, or it is a copy.
     #[error("{reason}")]
-    Fenced {
+    DiskRejected {
         /// The cause and the next step.
         reason: String,
     },

@@ -6,7 +6,7 @@
 //!
 //! * **The uncommitted tail is kept and commits.** It may hold acknowledged writes, because a follower learns
 //!   of a commit only later. Membership entries in the tail are superseded by the forced one.
-//! * **Old members are fenced by member id,** durably and in the same write. A higher term would not be
+//! * **Old members are rejected by member id,** durably and in the same write. A higher term would not be
 //!   enough: two old members that return can elect each other in any term.
 
 use flotilla_proto::raft_v1 as pb;
@@ -18,7 +18,7 @@ use super::Group;
 use crate::convert;
 use crate::error::StoreError;
 use crate::ids::{Peer, ReplicaId};
-use crate::log::record::RecoveryFence;
+use crate::log::record::ForcedRecovery;
 use crate::log::replica_log::{ReplicaLog, next_index};
 use crate::raft_types::{Commands, Entry, Membership, Payload, Vote};
 
@@ -45,7 +45,7 @@ pub(super) async fn force_membership<C: Wire>(
     forced: ForcedMembership<C>,
 ) -> Result<(), StoreError> {
     let ForcedMembership { recovery, first_new_member, peer, command } = forced;
-    if log.fence().recovery >= recovery {
+    if log.forced_recovery().recovery >= recovery {
         return Ok(());
     }
     let bounds = log.bounds();
@@ -60,8 +60,8 @@ pub(super) async fn force_membership<C: Wire>(
     let entry =
         |(payload, index)| Entry { log_id: convert::log_id_from_pb(&pb::LogId { term, index }), payload };
     let entries = payloads.into_iter().zip(next_index(&bounds.last)..).map(entry).collect();
-    let fence = RecoveryFence { recovery, first_new_member: first_new_member.get() };
-    let written = log.append_forced(entries, Vote::new(term, id.member), fence).await;
+    let record = ForcedRecovery { recovery, first_new_member: first_new_member.get() };
+    let written = log.append_forced(entries, Vote::new(term, id.member), record).await;
     written.map_err(|source| StoreError::io(format!("force the membership of replica {id}"), source))?;
     tracing::warn!(
         replica = %id, recovery, last_index = bounds.last.map(|last| last.index),
@@ -73,7 +73,7 @@ pub(super) async fn force_membership<C: Wire>(
 impl<M: StateMachine> Group<M> {
     /// Returns the id of the latest recovery that forced this replica's membership, or 0 if none did.
     pub fn forced_recovery(&self) -> u64 {
-        self.inner.log.fence().recovery
+        self.inner.log.forced_recovery().recovery
     }
 
     /// Returns the term and index of the last log entry, or `None` if the log is empty.

@@ -103,7 +103,7 @@ impl<M: StateMachine> Group<M> {
             peers: peers.clone(),
             append_permits: Semaphore::new(PENDING_APPENDS_MAX),
             stop: spawner.token().child_token(),
-            first_member: log.fence().first_new_member.into(),
+            first_member: log.forced_recovery().first_new_member.into(),
             applied_at_open,
             stager: SstStager::default(),
             space: store.space.clone(),

@@ -40,12 +40,12 @@ pub(crate) struct ReplicaLogRecord {
     pub last: Option<pb::LogId>,
     /// The latest recovery that forced this replica's membership, if any.
     #[prost(message, optional, tag = "10")]
-    pub fence: Option<RecoveryFence>,
+    pub forced: Option<ForcedRecovery>,
 }
 
 /// What a replica remembers of the recovery that forced its membership.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(crate) struct RecoveryFence {
+pub(crate) struct ForcedRecovery {
     /// The recovery id.
     #[prost(uint64, tag = "1")]
     pub recovery: u64,

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use super::engine::LogEngine;
 use super::entry_cache::{ENTRY_OVERHEAD_BYTES, EntryCache};
 use super::keys::LogKey;
-use super::record::{RecoveryFence, ReplicaLogRecord, decode_record, encode_record};
+use super::record::{ForcedRecovery, ReplicaLogRecord, decode_record, encode_record};
 use super::writer::{Completion, LogOp, LogWriter};
 use crate::code_probe;
 use crate::convert;
@@ -72,7 +72,7 @@ struct ReplicaLogState {
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    fence: Option<RecoveryFence>,
+    forced: Option<ForcedRecovery>,
     entry_cache: EntryCache,
     /// The first index, if the log does not start right after `purged`. Raft never leaves such a gap, but
     /// openraft's storage test suite does.
@@ -119,7 +119,7 @@ impl ReplicaLog {
             committed: stored.committed.as_ref().map(convert::log_id_from_pb),
             purged: stored.purged.as_ref().map(convert::log_id_from_pb),
             last: stored.last.as_ref().map(convert::log_id_from_pb),
-            fence: stored.fence,
+            forced: stored.forced,
             ..ReplicaLogState::default()
         };
         let state = state.into();
@@ -293,22 +293,22 @@ impl ReplicaLog {
         state.entry_cache.evict(self.entry_cache_limit(), self.durable_sequence.load(Ordering::Acquire));
     }
 
-    /// Returns the fence of the latest forced membership. It is all zeros if there was none.
-    pub fn fence(&self) -> RecoveryFence {
-        self.state.lock().fence.unwrap_or_default()
+    /// Returns the latest recovery that forced the membership. It is all zeros if there was none.
+    pub fn forced_recovery(&self) -> ForcedRecovery {
+        self.state.lock().forced.unwrap_or_default()
     }
 
-    /// Appends `entries`, and saves `vote` and `fence` in the same atomic write. Raft must not be running.
+    /// Appends `entries`, and saves `vote` and `forced` in the same atomic write. Raft must not be running.
     pub async fn append_forced(
         &self,
         entries: Vec<Entry>,
         vote: Vote,
-        fence: RecoveryFence,
+        forced: ForcedRecovery,
     ) -> io::Result<()> {
         {
             let mut state = self.state.lock();
             state.vote = Some(vote);
-            state.fence = Some(fence);
+            state.forced = Some(forced);
         }
         let (done, receiver) = tokio::sync::oneshot::channel();
         self.append(entries, Completion::Signal(done));
@@ -534,7 +534,7 @@ impl ReplicaLogState {
             committed: self.committed.as_ref().map(convert::log_id_to_pb),
             purged: self.purged.as_ref().map(convert::log_id_to_pb),
             last: self.last.as_ref().map(convert::log_id_to_pb),
-            fence: self.fence,
+            forced: self.forced,
         };
         let value = encode_record(&key, &state);
         WriteOp::Put { key: key.into(), value }

@@ -42,7 +42,7 @@ pub(crate) struct GroupHandler {
     pub append_permits: Semaphore,
     /// Cancelled when the group shuts down: streams must not keep the server from stopping.
     pub stop: CancellationToken,
-    /// The lowest member id whose requests are accepted. A recovery has fenced the members below it.
+    /// The lowest member id whose requests are accepted. A recovery has removed the members below it.
     pub first_member: flotilla_types::MemberId,
     /// The last applied entry when the replica was opened. The log's commit index may be behind it.
     pub applied_at_open: Option<LogId>,

@@ -9,7 +9,7 @@ use crate::api::{
     ChangeCause, Code, GroupRecord, GroupState, NodeRecord, Registry, RemovedDisk, Replica, ReplicaChange,
 };
 use crate::apply::bootstrap::parse_cluster_id;
-use crate::fencing::{REMOVED_DISKS_MAX, fence_reason};
+use crate::decommission::{REMOVED_DISKS_MAX, decommission_reason};
 use crate::placement::has_disk;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
@@ -25,7 +25,7 @@ const ZONE_BYTES_MAX: usize = 64;
 /// the old disk are lost, so a replica that rejoined under its old member id could violate Raft's safety.
 pub(crate) fn register(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Register) -> CommandResult {
     check(batch, request)?;
-    if let Some(reason) = fence_reason(&batch.registry, request.disk) {
+    if let Some(reason) = decommission_reason(&batch.registry, request.disk) {
         return Err(Refusal::new(Code::Fenced, reason));
     }
     let replaced = batch.registry.node(request.node).map(|old| old.disk).filter(|old| *old != request.disk);
@@ -85,7 +85,7 @@ pub(crate) fn remove_node(batch: &mut CtrlerWriteBatch<'_, '_, '_>, node: u64) -
     Ok(CommandOutput::default())
 }
 
-/// Deletes the record of `node`, if it has one, and fences every disk that it has had. The node id may
+/// Deletes the record of `node`, if it has one, and decommissions every disk that it has had. The node id may
 /// register again with a new disk.
 pub(crate) fn forget_node(batch: &mut CtrlerWriteBatch<'_, '_, '_>, node: u64) {
     let Some(disk) = batch.registry.node(node).map(|record| record.disk) else { return };

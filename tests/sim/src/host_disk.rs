@@ -52,9 +52,9 @@ impl HostDisk {
         self.disk.crash(crash);
     }
 
-    /// Fences the disk after `operations` more modifications, to crash the node in the middle of an update.
-    pub fn fence_after(&self, operations: u64) {
-        self.disk.fence_after(operations);
+    /// Detaches the disk after `operations` more modifications, to crash the node in the middle of an update.
+    pub fn detach_after(&self, operations: u64) {
+        self.disk.detach_after(operations);
     }
 
     /// Injects a random disk fault and returns its kind and a description.

@@ -20,7 +20,7 @@ use crate::world::World;
 /// Availability gaps longer than this are counted. Only those above `gap_ms_max` are violations.
 const GAP_THRESHOLD_NS: u64 = 1_000_000_000;
 
-/// How long calls to a host may hang after it loses power (see `SimNet::fence`).
+/// How long calls to a host may hang after it loses power (see `SimNet::detach`).
 const DEAD_CONNECTION_TIMEOUT_NS: u64 = 8_000_000_000;
 
 /// An upper bound on the client's backoff (`BACKOFF` in `client/src/lib.rs`).

@@ -164,7 +164,7 @@ impl FaultInjector {
         let crash = if killed { Crash::Kill } else { Crash::PowerCut };
         if self.rng.permille(300) {
             // Crash in the middle of a sequence of disk operations.
-            victims.iter().for_each(|id| self.world.host(*id).disk.fence_after(self.rng.range(0, 40)));
+            victims.iter().for_each(|id| self.world.host(*id).disk.detach_after(self.rng.range(0, 40)));
             sleep(self.rng.millis(1, 100)).await;
         }
         let crashed: Vec<_> = victims.into_iter().filter(|id| self.world.crash(*id, crash)).collect();

@@ -56,7 +56,7 @@ impl UnmanagedNode {
         if let Ok(node) = self.node {
             node.stop().await;
         }
-        self.world.net.fence(self.host, Crash::Kill);
+        self.world.net.detach(self.host, Crash::Kill);
         self.alive.cancel();
     }
 

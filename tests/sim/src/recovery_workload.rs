@@ -251,7 +251,7 @@ async fn apply_offline(
         let env = world.client_env(OPERATOR_CLIENT);
         let opened = disk.open();
         if is_interrupted {
-            disk.fence_after(rng.range(0, 12));
+            disk.detach_after(rng.range(0, 12));
         }
         result = recover_controller_on(disk.dir(), plan, env, opened, LogWriterMode::Task).await;
         disk.crash(Crash::PowerCut);

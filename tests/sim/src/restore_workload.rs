@@ -173,7 +173,7 @@ impl RestoreWorkload {
     async fn kill(&self, node: HostId) {
         // Crash in the middle of a sequence of disk operations.
         if self.rng.permille(300) {
-            self.world.host(node).disk.fence_after(self.rng.range(0, 40));
+            self.world.host(node).disk.detach_after(self.rng.range(0, 40));
             sleep(self.rng.millis(1, 100)).await;
         }
         if self.world.crash(node, Crash::random(&self.rng)) {

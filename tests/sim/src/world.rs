@@ -1,6 +1,6 @@
 //! The simulated world: the hosts, network and object store of a run, with its history and counters.
 //!
-//! `World` also controls the lifecycle of the nodes. Each start creates a new incarnation. A crash fences
+//! `World` also controls the lifecycle of the nodes. Each start creates a new incarnation. A crash detaches
 //! that incarnation's network and disk at once, so its remaining tasks have no effect while they shut down.
 
 use std::collections::BTreeMap;
@@ -318,7 +318,7 @@ impl World {
                 state.status = NodeStatus::Down;
                 state.start_failures += 1;
                 drop(state);
-                self.net.fence(id, Crash::Kill);
+                self.net.detach(id, Crash::Kill);
                 handle.token.cancel();
                 self.host(id).disk.crash(Crash::Kill);
                 self.record_event("start_failed", Some(id), &error_chain(&error));
@@ -339,7 +339,7 @@ impl World {
         };
         // A paused node can be killed. Its next incarnation must not be paused.
         self.resume(id);
-        self.net.fence(id, crash);
+        self.net.detach(id, crash);
         handle.token.cancel();
         host.disk.crash(crash);
         if let NodeStatus::Up(node, _) = status {
@@ -380,7 +380,7 @@ impl World {
                 is_current
             };
             if ended {
-                world.net.fence(id, Crash::Kill);
+                world.net.detach(id, Crash::Kill);
                 handle.token.cancel();
                 host.disk.crash(Crash::Kill);
                 world.record_event("stopped", Some(id), "");
@@ -642,7 +642,7 @@ impl World {
     }
 }
 
-/// Shuts down the tasks of a node that has already been fenced.
+/// Shuts down the tasks of a node that has already been detached.
 fn spawn_crash(node: Node) {
     tokio::spawn(node.crash());
 }

@@ -29,7 +29,7 @@ use flotilla_proto::bootstrap_v1::{
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::api::command::{Bootstrap, Kind};
 use flotilla_shardctrler::api::{Code, Command, Replica};
-use flotilla_shardctrler::{ShardCtrler, fence_reason};
+use flotilla_shardctrler::{ShardCtrler, decommission_reason};
 use flotilla_types::limits::{REPLICAS_MAX, SHARDS_MAX};
 use flotilla_types::{ClusterId, NodeId};
 use futures::future::join_all;
@@ -134,7 +134,7 @@ impl BootstrapHandler {
         })
     }
 
-    /// Returns this node's identity, and whether its registry has fenced `caller_disk`.
+    /// Returns this node's identity, and whether its registry has decommissioned `caller_disk`.
     fn describe(&self, caller_disk: u64) -> IdentifyResponse {
         let registry = self.context.topology.current().registry;
         let plan = self.context.topology.bootstrap().plan();
@@ -151,7 +151,7 @@ impl BootstrapHandler {
             bootstrap: plan.id,
             initialised: registry.revision > 0 || has_joined || has_state,
             shards: registry.shards.max(plan.shards),
-            fence_reason: fence_reason(&registry, caller_disk).unwrap_or_default(),
+            fence_reason: decommission_reason(&registry, caller_disk).unwrap_or_default(),
             cluster_version_max: self.context.identity.cluster_versions.max,
         }
     }

@@ -95,7 +95,7 @@ pub async fn keep_registered(context: &NodeContext) -> Result<(), NodeError> {
             Err(status) if flotilla_server::auth::is_denial(&status) => {
                 topology.set_waiting_reason(Some(status.message().to_owned()));
             }
-            // Which side of two bootstraps has to stop is for `fencing` to decide.
+            // Which side of two bootstraps has to stop is for `self_checks` to decide.
             Err(status)
                 if status.code() == tonic::Code::FailedPrecondition && !is_other_bootstrap(&status) =>
             {

@@ -9,12 +9,12 @@ use flotilla_node_data::controller::client::ControllerClient;
 use flotilla_proto::bootstrap_v1::IdentifyResponse;
 use flotilla_proto::ctrl_v1::{Code, GroupState, NodeRecord, Register, Registry, RemoveNode, Replica};
 use flotilla_proto::format;
-use flotilla_shardctrler::fence_reason;
+use flotilla_shardctrler::decommission_reason;
 use futures::future::join_all;
 
 use super::liveness::Liveness;
-use crate::controller::fencing::describe_copy;
 use crate::controller::register::is_recorded;
+use crate::controller::self_checks::describe_copy;
 
 /// The code and the message of a refusal.
 pub type Refusal = (Code, String);
@@ -34,9 +34,9 @@ pub async fn check_register(
     }
     let record = registry.node(request.node);
     let is_unchanged = record.is_some_and(|old| is_recorded(old, request));
-    // The state machine gives the more specific error for another cluster and for a fenced disk.
+    // The state machine gives the more specific error for another cluster and for a decommissioned disk.
     let is_refused_anyway = !request.cluster.eq_ignore_ascii_case(&registry.cluster)
-        || fence_reason(registry, request.disk).is_some();
+        || decommission_reason(registry, request.disk).is_some();
     if is_unchanged || is_refused_anyway {
         return Ok(());
     }

@@ -169,7 +169,7 @@ impl ControllerClient {
         self.call_node(address, GetSchedulerStatusRequest {}, ATTEMPT_TIMEOUT).await.map(drop)
     }
 
-    /// Asks the process at `address` who it is, and whether its registry has fenced `disk`.
+    /// Asks the process at `address` who it is, and whether its registry has decommissioned `disk`.
     ///
     /// # Errors
     /// Fails if the RPC fails or times out.

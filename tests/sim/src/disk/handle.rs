@@ -1,4 +1,4 @@
-//! The file system as one node incarnation sees it. Every call fails once the incarnation is fenced. Calls
+//! The file system as one node incarnation sees it. Every call fails once the incarnation is detached. Calls
 //! that modify the disk are also subject to injected faults and update the disk's running hash.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ pub struct DiskState {
     pub rng: Rng,
     pub faults: DiskFaults,
     pub incarnation: u64,
-    /// The number of modifications that still succeed (see `SimDisk::fence_after`), or `None` for no limit.
+    /// The number of modifications that still succeed (see `SimDisk::detach_after`), or `None` for no limit.
     pub operations_left: Option<u64>,
     pub stats: DiskStats,
     /// The cached contents of a checkpoint, if the most recent modification completed one.
@@ -64,17 +64,17 @@ impl DiskState {
         }
     }
 
-    /// Fences the current incarnation, so that all its later calls fail.
-    pub fn fence(&mut self) {
+    /// Detaches the current incarnation, so that all its later calls fail.
+    pub fn detach(&mut self) {
         self.incarnation += 1;
         self.operations_left = None;
         self.cached_checkpoint = None;
         self.locks.clear();
     }
 
-    /// Fences the current incarnation and erases all files.
+    /// Detaches the current incarnation and erases all files.
     pub fn wipe(&mut self) {
-        self.fence();
+        self.detach();
         self.image = DiskImage::default();
     }
 
@@ -134,22 +134,25 @@ pub struct DiskHandle {
     pub(super) incarnation: u64,
 }
 
-fn fenced_error() -> io::Error {
-    io::Error::new(io::ErrorKind::BrokenPipe, "the disk is fenced because this node incarnation has crashed")
+fn detached_error() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::BrokenPipe,
+        "the disk is detached because this node incarnation has crashed",
+    )
 }
 
 impl DiskHandle {
-    /// Locks the disk state, or fails if this incarnation is fenced.
+    /// Locks the disk state, or fails if this incarnation is detached.
     pub(super) fn lock_for_read(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let state = self.state.lock();
         if state.incarnation == self.incarnation && state.operations_left != Some(0) {
             return Ok(state);
         }
-        Err(fenced_error())
+        Err(detached_error())
     }
 
     /// Locks the disk state for a modification. Each call is a possible crash point (see
-    /// `SimDisk::fence_after`), and mixes `operation` and `number` into the running hash.
+    /// `SimDisk::detach_after`), and mixes `operation` and `number` into the running hash.
     pub(super) fn lock_for_write(
         &self,
         operation: &str,
@@ -185,7 +188,7 @@ impl DiskHandle {
                 let (low, high) = state.faults.sync_ms;
                 (state.rng.millis(low, high.max(low)), is_stalled)
             }
-            // A fenced incarnation gets its error from the write itself.
+            // A detached incarnation gets its error from the write itself.
             Err(_) => (Duration::ZERO, false),
         }
     }

@@ -6,13 +6,13 @@
 //!      |    |-- files       identity, sync marker, CURRENT, snapshots; volatile until fsynced
 //!      |    |-- log         a WAL and SSTs; every write is fsynced     \  stored as files in the same image,
 //!      |    '-- data        a memtable until a flush or a checkpoint   /  so copies and corruption apply
-//!      | fence()            every later call of the incarnation fails
-//!      | crash(Kill)        fence; the page cache survives, the process's memory does not
-//!      | crash(PowerCut)    fence; each file and directory keeps a prefix of its unsynced changes
+//!      | detach()           every later call of the incarnation fails
+//!      | crash(Kill)        detach; the page cache survives, the process's memory does not
+//!      | crash(PowerCut)    detach; each file and directory keeps a prefix of its unsynced changes
 //!      '-- corruption, wipes, older images, and I/O faults while the node runs
 //! ```
 //!
-//! * [`image`] is the file system with its page cache. `handle` adds fencing and I/O faults.
+//! * [`image`] is the file system with its page cache. `handle` adds crashes and I/O faults.
 //! * `sst`, `database`, `log` and `data` are the storage engines. [`corruption`] damages files at rest.
 //!
 //! Not modelled: reordering of writes within a file, read errors, read latency, and RocksDB's background work
@@ -101,29 +101,29 @@ impl SimDisk {
         Self { state: Arc::new(Mutex::new(DiskState::new(rng))) }
     }
 
-    /// Returns the disk for a new node incarnation and fences all earlier ones.
+    /// Returns the disk for a new node incarnation and detaches all earlier ones.
     pub fn open(&self) -> Arc<dyn Disk> {
         let mut state = self.state.lock();
-        state.fence();
+        state.detach();
         let handle = DiskHandle { state: self.state.clone(), incarnation: state.incarnation };
         Arc::new(MemIncarnation { handle })
     }
 
     /// Makes every later call of the current incarnation fail, as if the device had been unplugged.
-    pub fn fence(&self) {
-        self.state.lock().fence();
+    pub fn detach(&self) {
+        self.state.lock().detach();
     }
 
-    /// Fences the current incarnation after `operations` more modifications, to crash it in the middle of a
+    /// Detaches the current incarnation after `operations` more modifications, to crash it in the middle of a
     /// multi-step update. Call [`SimDisk::crash`] afterwards.
-    pub fn fence_after(&self, operations: u64) {
+    pub fn detach_after(&self, operations: u64) {
         self.state.lock().operations_left = Some(operations);
     }
 
     /// Ends the current incarnation. A power cut may lose or tear its unsynced writes.
     pub fn crash(&self, crash: Crash) {
         let mut state = self.state.lock();
-        state.fence();
+        state.detach();
         let DiskState { image, rng, stats, .. } = &mut *state;
         match crash {
             Crash::Kill => image.collect_garbage(),
@@ -149,7 +149,7 @@ impl SimDisk {
     /// Replaces the disk's contents, for example with an older image or an empty one.
     pub fn set_image(&self, image: DiskImage) {
         let mut state = self.state.lock();
-        state.fence();
+        state.detach();
         state.image = image;
     }
 

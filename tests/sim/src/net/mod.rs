@@ -16,7 +16,7 @@
 //!   can be replayed. A request with steps of transactions may be delivered twice, like a unary one.
 //! * A Redis connection is a stream of bytes, which arrive in segments of random sizes.
 //! * Two hosts' names can be swapped. A connection opened meanwhile stays with the wrong host afterwards.
-//! * A crashed node is *fenced*: no frame to or from that incarnation is delivered. Its peers see a
+//! * A crashed node is *detached*: no frame to or from that incarnation is delivered. Its peers see a
 //!   connection reset at once after a kill, and only after a timeout following a power cut.
 //! * A link's bandwidth can be limited. Large frames then arrive in chunks, the calls share the link equally,
 //!   and unary calls are delivered like streams.

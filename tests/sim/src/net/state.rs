@@ -311,7 +311,7 @@ impl SimNet {
 
     /// Stops all delivery to and from a host's current incarnation. Its calls are reset within 20 ms after a
     /// kill, and after 2 to 8 seconds after a power cut.
-    pub fn fence(&self, host: HostId, crash: Crash) {
+    pub fn detach(&self, host: HostId, crash: Crash) {
         let mut state = self.state.lock();
         state.servers.retain(|_, server| server.host != host);
         for call in state.calls.values_mut().filter(|call| call.from == host || call.to == host) {
@@ -366,10 +366,10 @@ impl SimNet {
         self.state.lock().servers.contains_key(address)
     }
 
-    /// Removes the listener at `address`, unless its incarnation has been fenced.
+    /// Removes the listener at `address`, unless its incarnation has been detached.
     pub(super) fn close(&self, address: &str, alive: &CancellationToken) {
         let mut state = self.state.lock();
-        // Fencing already removed the listener, and the next incarnation may be using the address.
+        // The crash already removed the listener, and the next incarnation may be using the address.
         if !alive.is_cancelled() {
             state.servers.remove(address);
         }

@@ -203,15 +203,15 @@ async fn crash_repeatedly(disk: SimDisk, seed: u64, faults: DiskFaults, times: u
     disk.set_faults(DiskFaults { sync_ms: (0, 3), ..faults });
     let mut oracle = WriteOracle::default();
     for _ in 0..times {
-        disk.fence_after(rng.range(5, 900));
+        disk.detach_after(rng.range(5, 900));
         if let Ok(running) = RunningNode::start(&disk).await {
-            disk.fence_after(rng.range(1, 300));
+            disk.detach_after(rng.range(1, 300));
             if running.wait_for_leadership().await {
                 let found = running.group.read(()).await;
                 found.map_or(Ok(()), |found| oracle.check(&found))?;
                 oracle.write(&running, 60).await;
             }
-            disk.fence();
+            disk.detach();
             running.crash().await;
         }
         match rng.permille(700) {
@@ -279,7 +279,7 @@ async fn filled_disk(seed: u64) -> (SimDisk, WriteOracle) {
     let mut oracle = WriteOracle::default();
     oracle.write(&running, 150).await;
     assert_eq!(oracle.acknowledged.len(), 150);
-    disk.fence();
+    disk.detach();
     running.crash().await;
     disk.crash(Crash::Kill);
     (disk, oracle)
@@ -417,7 +417,7 @@ fn disk_stall_only_delays_acks() {
 }
 
 #[test]
-fn log_recovers_to_first_bad_record_and_fenced_handle_fails() {
+fn log_recovers_to_first_bad_record_and_detached_handle_fails() {
     let disk = SimDisk::new(Rng::new(4));
     let batch = |n: u8| {
         let mut batch = WriteBatch::default();
@@ -426,10 +426,10 @@ fn log_recovers_to_first_bad_record_and_fenced_handle_fails() {
     };
     let write = |log: &Arc<dyn LogEngine>, n: u8| log.write(batch(n));
     let old = disk.open();
-    let fenced_log = old.open_log("/log".as_ref()).expect("open");
-    (0..5).for_each(|n| write(&fenced_log, n).expect("write"));
+    let detached_log = old.open_log("/log".as_ref()).expect("open");
+    (0..5).for_each(|n| write(&detached_log, n).expect("write"));
     let new = disk.open();
-    assert_eq!(write(&fenced_log, 9).expect_err("fenced").kind(), std::io::ErrorKind::BrokenPipe);
+    assert_eq!(write(&detached_log, 9).expect_err("detached").kind(), std::io::ErrorKind::BrokenPipe);
     assert!(
         old.files().create_dir("/x".as_ref()).is_err() && old.files().read("/log/MANIFEST".as_ref()).is_err()
     );

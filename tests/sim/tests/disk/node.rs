@@ -102,11 +102,11 @@ async fn crash_and_restart(seed: u64) {
             tokio::time::sleep(uptime).await;
             let status = node.status();
             assert_eq!((status.node, status.storage_bytes), (1, 0));
-            disk.fence();
+            disk.detach();
             let crash = tokio::time::timeout(Duration::from_secs(60), node.crash()).await;
             crash.unwrap_or_else(|_| panic!("seed {seed}: Node::crash did not return"));
         } else {
-            disk.fence();
+            disk.detach();
             spawner.stop().await;
         }
         match rng.permille(500) {

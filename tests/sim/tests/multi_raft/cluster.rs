@@ -160,7 +160,7 @@ impl Cluster {
 
     async fn crash(&mut self, node: u64, crash: Crash) {
         let Node { replicas, alive, env, .. } = self.nodes.remove(&node).expect("a running node");
-        self.net.fence(node, crash);
+        self.net.detach(node, crash);
         alive.cancel();
         self.disks[&node].crash(crash);
         join_all(replicas.iter().map(Group::crash)).await;

@@ -143,6 +143,6 @@ impl Running {
     /// Kills the client, which closes its connections and never retries.
     pub fn kill_client(self, world: &World) {
         self.call.abort();
-        world.net.fence(FIRST_CLIENT_HOST + WRITER, Crash::Kill);
+        world.net.detach(FIRST_CLIENT_HOST + WRITER, Crash::Kill);
     }
 }

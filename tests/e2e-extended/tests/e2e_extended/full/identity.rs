@@ -309,7 +309,7 @@ async fn replaced_node_that_resumes_exits_and_keeps_its_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn remove_node_forgets_and_fences_a_dead_or_drained_node() {
+async fn remove_node_forgets_and_decommissions_a_dead_or_drained_node() {
     let cluster = Cluster::builder().nodes(5).controllers(1).shards(2).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3])]).await;

@@ -53,7 +53,7 @@ async fn wait_for_chain(cluster: &Cluster, after: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lone_survivor_recovers_in_the_middle_of_a_move_and_fences_the_lost_nodes() {
+async fn lone_survivor_recovers_in_the_middle_of_a_move_and_rejects_the_lost_nodes() {
     let cluster = Cluster::builder().nodes(3).shards(SHARDS).slow_moves(1000).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;

@@ -13,7 +13,7 @@ use flotilla_node_data::error::NodeError;
 use flotilla_proto::bootstrap_v1::IdentifyResponse;
 use flotilla_proto::ctrl_v1::{QueryRequest, WatchConfigRequest};
 use flotilla_proto::identity::Rejection;
-use flotilla_shardctrler::fence_reason;
+use flotilla_shardctrler::decommission_reason;
 use flotilla_types::NodeId;
 use futures::future::join_all;
 use tokio::time::sleep_until;
@@ -27,16 +27,16 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const OTHER_NODES_MAX: usize = 8;
 
 /// The checks of one node.
-pub struct FenceChecks {
+pub struct SelfChecks {
     pub context: Arc<NodeContext>,
 }
 
-impl FenceChecks {
+impl SelfChecks {
     /// Checks that the node may open its replicas. `listening` is the address of its peer listener.
     ///
     /// # Errors
-    /// Fails if the replicas have no bootstrap id, if the cached registry has fenced the disk, or if another
-    /// process is running on a copy of this data directory.
+    /// Fails if the replicas have no bootstrap id, if the cached registry has decommissioned the disk, or if
+    /// another process is running on a copy of this data directory.
     pub async fn before_opening(&self, listening: SocketAddr) -> Result<(), NodeError> {
         let bootstrap = self.context.topology.bootstrap();
         if bootstrap.id() == 0 && !self.context.store.replicas()?.is_empty() {
@@ -45,8 +45,8 @@ impl FenceChecks {
         let node = self.context.identity.node;
         let disk = self.context.identity.disk.get();
         let cached = self.context.topology.current();
-        if let Some(reason) = fence_reason(&cached.registry, disk) {
-            return Err(NodeError::Fenced { reason });
+        if let Some(reason) = decommission_reason(&cached.registry, disk) {
+            return Err(NodeError::DiskRejected { reason });
         }
         // A copy has the member ids of the original, so it must not send a single Raft message.
         let registered = cached.peer_address(node).filter(|address| *address != listening.to_string());
@@ -55,7 +55,7 @@ impl FenceChecks {
             && peer.disk == disk
             && peer.process != self.context.identity.process
         {
-            return Err(NodeError::Fenced { reason: describe_copy(node.get(), &peer.address) });
+            return Err(NodeError::DiskRejected { reason: describe_copy(node.get(), &peer.address) });
         }
         Ok(())
     }
@@ -82,8 +82,9 @@ impl FenceChecks {
         }
     }
 
-    /// Asks a few of the registered nodes, others in each `round`, whether this node is fenced and what
-    /// topology they know. After a recovery, the controller may be on a node that this one never knew it on.
+    /// Asks a few of the registered nodes, others in each `round`, whether this node is decommissioned and
+    /// what topology they know. After a recovery, the controller may be on a node that this one never knew it
+    /// on.
     async fn ask_other_nodes(&self, round: usize) -> Result<(), NodeError> {
         let registry = self.context.topology.current().registry;
         let others: Vec<_> =
@@ -114,7 +115,7 @@ impl FenceChecks {
             .map(|record| record.peer_address.clone())
             .collect();
         let reason = join_all(addresses.into_iter().map(ask)).await.into_iter().flatten().next();
-        reason.map_or(Ok(()), |reason| Err(NodeError::Fenced { reason }))
+        reason.map_or(Ok(()), |reason| Err(NodeError::DiskRejected { reason }))
     }
 
     /// Returns whether most of the controller's nodes responded. `reported` holds the addresses at which the
@@ -153,7 +154,7 @@ impl FenceChecks {
             if !wrong_ports.contains(address) && (answer.is_ok() || !is_registered()) {
                 log.on_listed(address, answer.as_ref().err());
             }
-            // A node that belongs to no cluster yet cannot be fenced.
+            // A node that belongs to no cluster yet cannot be decommissioned.
             if own == 0 {
                 continue;
             }
@@ -165,7 +166,7 @@ impl FenceChecks {
             match peer.filter(|peer| peer.initialised) {
                 Some(peer) if peer.bootstrap != own => drop(foreign.insert(address.to_owned())),
                 Some(peer) if !peer.fence_reason.is_empty() => {
-                    return Err(NodeError::Fenced { reason: peer.fence_reason });
+                    return Err(NodeError::DiskRejected { reason: peer.fence_reason });
                 }
                 _ => {}
             }
