@@ -265,7 +265,7 @@ run_comparison() {
 run_groups() {
     local counts=${BENCH_GROUPS:-1,8,32,128} idle=${BENCH_IDLE_SECONDS:-10} count index=0 clusters=()
     for count in ${counts//,/ }; do
-        # The reserve is a file of a fixed size, which would hide what the groups cost.
+        # The ballast is a file of a fixed size, which would hide what the groups cost.
         FLOTILLA_DISK_RESERVE_BYTES=1MiB start_cluster "$index" --shards 256 --groups "$count"
         clusters+=(--dir "$dir/flotilla-$index")
         index=$((index + 1))

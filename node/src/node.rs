@@ -119,7 +119,7 @@ impl Node {
         let cluster = options.cluster;
         let node = options.node;
         let space_limits = Some(flotilla_raft_store::SpaceLimits {
-            reserve_bytes: options.settings.disk_reserve_bytes,
+            full_ballast_bytes: options.settings.disk_reserve_bytes,
             free_bytes_min: options.settings.disk_free_bytes_min,
         });
         let store = Store::open(StoreOptions { disk, writer_mode, dir, cluster, node, space_limits }, &env)?;

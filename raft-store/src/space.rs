@@ -1,4 +1,4 @@
-//! The free space of a node's file system: two watermarks, and a reserve.
+//! The free space of a node's file system: two watermarks, and a ballast.
 //!
 //! ```text
 //!   free space
@@ -7,14 +7,14 @@
 //!       |  DiskPressure::Low     no bulk data is accepted: shard moves, restores, dumps, new replicas
 //!       +-- low watermark
 //!       |  DiskPressure::Full    nor are writes that add data, until the high watermark is reached again
-//!       +-- half the reserve     half of the reserve is released
+//!       +-- half the ballast     half of the ballast is released
 //!       0
 //! ```
 //!
-//! The reserve is a preallocated file, which keeps space from other users of the file system. Half of it is
+//! The ballast is a preallocated file, which keeps space from other users of the file system. Half of it is
 //! released when the disk is about to run out. The other half is kept for a restart or a compaction, because
 //! a process that is still filling the disk would take whatever is released. The watermarks compare the space
-//! that is free with a complete reserve, so releasing it never admits more writes.
+//! that is free with a complete ballast, so releasing it never admits more writes.
 //!
 //! This module only measures. The callers decide what to refuse.
 
@@ -32,19 +32,19 @@ use crate::blocking::blocking;
 use crate::disk::Disk;
 use crate::files::{FileSystemSpace, OpenMode};
 
-const RESERVE_FILE: &str = "reserve";
-/// The largest automatic reserve. It covers the recovery of the log's unflushed memtables.
-const RESERVE_BYTES_MAX: u64 = 128 << 20;
+const BALLAST_FILE: &str = "reserve";
+/// The largest automatic ballast. It covers the recovery of the log's unflushed memtables.
+const BALLAST_BYTES_MAX: u64 = 128 << 20;
 /// The largest automatic low watermark. It covers the flushes and the L0 compaction of accepted writes.
 const LOW_WATERMARK_BYTES_MAX: u64 = 1 << 30;
 /// How long a refused snapshot is reported. The leader offers it again well within this time.
 const REFUSED_SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// The size of the reserve and the low watermark. 0 derives a value from the size of the file system.
+/// The size of the ballast and the low watermark. 0 derives a value from the size of the file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SpaceLimits {
-    /// The size of the reserve. 0 is an eighth of the file system, up to 128 MiB.
-    pub reserve_bytes: u64,
+    /// The size of the ballast. 0 is an eighth of the file system, up to 128 MiB.
+    pub full_ballast_bytes: u64,
     /// The low watermark. 0 is a quarter of the file system, up to 1 GiB.
     pub free_bytes_min: u64,
 }
@@ -54,32 +54,35 @@ pub struct SpaceLimits {
 pub struct SpaceReport {
     /// The size of the file system.
     pub total_bytes: u64,
-    /// The space that this process may use, without the reserve.
+    /// The space that this process may use, without the ballast.
     pub free_bytes: u64,
-    /// The current size of the reserve.
-    pub reserved_bytes: u64,
-    /// The size of a complete reserve.
-    pub reserve_bytes: u64,
+    /// The current size of the ballast.
+    pub ballast_bytes: u64,
+    /// The size of a complete ballast.
+    pub full_ballast_bytes: u64,
     /// The low watermark.
     pub free_bytes_min: u64,
 }
 
 impl SpaceReport {
-    fn new(limits: SpaceLimits, space: FileSystemSpace, reserved_bytes: u64) -> Self {
+    fn new(limits: SpaceLimits, space: FileSystemSpace, ballast_bytes: u64) -> Self {
         let FileSystemSpace { total_bytes, free_bytes } = space;
         let or_automatic = |bytes, automatic| if bytes == 0 { automatic } else { bytes };
         Self {
             total_bytes,
             free_bytes,
-            reserved_bytes,
-            reserve_bytes: or_automatic(limits.reserve_bytes, RESERVE_BYTES_MAX.min(total_bytes / 8)),
+            ballast_bytes,
+            full_ballast_bytes: or_automatic(
+                limits.full_ballast_bytes,
+                BALLAST_BYTES_MAX.min(total_bytes / 8),
+            ),
             free_bytes_min: or_automatic(limits.free_bytes_min, LOW_WATERMARK_BYTES_MAX.min(total_bytes / 4)),
         }
     }
 
-    /// Returns the space that would be free with a complete reserve.
+    /// Returns the space that would be free with a complete ballast.
     fn spare_bytes(&self) -> u64 {
-        self.free_bytes.saturating_add(self.reserved_bytes).saturating_sub(self.reserve_bytes)
+        self.free_bytes.saturating_add(self.ballast_bytes).saturating_sub(self.full_ballast_bytes)
     }
 
     fn high_watermark_bytes(&self) -> u64 {
@@ -91,10 +94,10 @@ impl SpaceReport {
         self.spare_bytes().saturating_sub(self.high_watermark_bytes())
     }
 
-    /// Returns how much must be freed to complete the reserve and reach the high watermark.
+    /// Returns how much must be freed to complete the ballast and reach the high watermark.
     pub fn shortfall_bytes(&self) -> u64 {
-        let needed = self.high_watermark_bytes().saturating_add(self.reserve_bytes);
-        needed.saturating_sub(self.free_bytes.saturating_add(self.reserved_bytes))
+        let needed = self.high_watermark_bytes().saturating_add(self.full_ballast_bytes);
+        needed.saturating_sub(self.free_bytes.saturating_add(self.ballast_bytes))
     }
 
     fn pressure(&self, before: DiskPressure) -> DiskPressure {
@@ -105,13 +108,13 @@ impl SpaceReport {
         }
     }
 
-    /// Returns the size that the reserve should have under `pressure`.
-    fn wanted_reserve_bytes(&self, pressure: DiskPressure) -> u64 {
-        let half = self.reserve_bytes / 2;
+    /// Returns the size that the ballast should have under `pressure`.
+    fn wanted_ballast_bytes(&self, pressure: DiskPressure) -> u64 {
+        let half = self.full_ballast_bytes / 2;
         match pressure {
-            DiskPressure::None | DiskPressure::Low => self.reserve_bytes,
-            DiskPressure::Full if self.free_bytes < half => self.reserved_bytes.min(half),
-            DiskPressure::Full => self.reserved_bytes.min(self.reserve_bytes),
+            DiskPressure::None | DiskPressure::Low => self.full_ballast_bytes,
+            DiskPressure::Full if self.free_bytes < half => self.ballast_bytes.min(half),
+            DiskPressure::Full => self.ballast_bytes.min(self.full_ballast_bytes),
         }
     }
 
@@ -128,7 +131,7 @@ impl SpaceReport {
     }
 }
 
-/// Tracks the free space of a data directory's file system, and owns the reserve.
+/// Tracks the free space of a data directory's file system, and owns the ballast.
 pub struct DiskSpace {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -136,24 +139,24 @@ pub struct DiskSpace {
     limits: Option<SpaceLimits>,
     pressure: watch::Sender<DiskPressure>,
     pressure_since: Mutex<Instant>,
-    /// Held while the file system is measured and the reserve is resized.
-    reserve: Mutex<Reserve>,
+    /// Held while the file system is measured and the ballast is resized.
+    ballast: Mutex<Ballast>,
     report: Mutex<Option<SpaceReport>>,
     refused_snapshot: Mutex<Option<(Instant, u64)>>,
 }
 
 #[derive(Default)]
-struct Reserve {
+struct Ballast {
     bytes: u64,
     /// Whether the last attempt to resize the file failed, so that the failure is logged only once.
     is_failing: bool,
 }
 
 impl DiskSpace {
-    /// Starts to track the data directory `dir`, which the caller has locked. Releases the whole reserve if
+    /// Starts to track the data directory `dir`, which the caller has locked. Releases the whole ballast if
     /// recovery might not fit without it.
     pub(crate) fn open(disk: Arc<dyn Disk>, dir: &Path, limits: Option<SpaceLimits>) -> Self {
-        let file = disk.files().open(&dir.join(RESERVE_FILE), OpenMode::Read);
+        let file = disk.files().open(&dir.join(BALLAST_FILE), OpenMode::Read);
         let bytes = file.and_then(|file| file.size()).unwrap_or(0);
         let space = Self {
             disk,
@@ -161,12 +164,12 @@ impl DiskSpace {
             limits,
             pressure: watch::Sender::default(),
             pressure_since: Mutex::new(Instant::now()),
-            reserve: Mutex::new(Reserve { bytes, is_failing: false }),
+            ballast: Mutex::new(Ballast { bytes, is_failing: false }),
             report: Mutex::default(),
             refused_snapshot: Mutex::default(),
         };
-        if space.measure(bytes).is_some_and(|report| report.free_bytes < report.reserve_bytes) {
-            space.resize(&mut space.reserve.lock(), 0);
+        if space.measure(bytes).is_some_and(|report| report.free_bytes < report.full_ballast_bytes) {
+            space.resize(&mut space.ballast.lock(), 0);
         }
         space
     }
@@ -191,14 +194,14 @@ impl DiskSpace {
         *self.report.lock()
     }
 
-    /// Measures the file system, updates the pressure, and releases or refills the reserve. The holder of the
+    /// Measures the file system, updates the pressure, and releases or refills the ballast. The holder of the
     /// store must call this periodically.
     pub fn refresh(&self) -> Option<SpaceReport> {
-        let mut reserve = self.reserve.lock();
-        let mut report = self.measure(reserve.bytes)?;
+        let mut ballast = self.ballast.lock();
+        let mut report = self.measure(ballast.bytes)?;
         let pressure = report.pressure(self.pressure());
-        if self.resize(&mut reserve, report.wanted_reserve_bytes(pressure)) {
-            report = self.measure(reserve.bytes)?;
+        if self.resize(&mut ballast, report.wanted_ballast_bytes(pressure)) {
+            report = self.measure(ballast.bytes)?;
         }
         *self.report.lock() = Some(report);
         self.disk.set_headroom(report.headroom_bytes());
@@ -211,22 +214,22 @@ impl DiskSpace {
         Some(report)
     }
 
-    /// Returns whether `bytes` could be written at the last measurement, without the reserve.
+    /// Returns whether `bytes` could be written at the last measurement, without the ballast.
     pub(crate) fn can_write(&self, bytes: u64) -> bool {
         self.report().is_none_or(|report| report.free_bytes >= bytes)
     }
 
-    /// Returns whether `bytes` can be written now, after releasing the reserve if that makes the difference.
+    /// Returns whether `bytes` can be written now, after releasing the ballast if that makes the difference.
     /// For work that frees more space than it takes.
-    pub(crate) fn can_write_with_reserve(&self, bytes: u64) -> bool {
+    pub(crate) fn can_write_with_ballast(&self, bytes: u64) -> bool {
         let Some(report) = self.refresh() else { return true };
         if report.free_bytes >= bytes {
             return true;
         }
         // With less pressure, the next refresh would take the space back.
         self.pressure() == DiskPressure::Full
-            && report.free_bytes + report.reserved_bytes >= bytes
-            && self.resize(&mut self.reserve.lock(), 0)
+            && report.free_bytes + report.ballast_bytes >= bytes
+            && self.resize(&mut self.ballast.lock(), 0)
     }
 
     /// Returns whether to receive a snapshot of `bytes` that replaces data of `replaced_bytes`.
@@ -247,44 +250,44 @@ impl DiskSpace {
         refused.filter(|(at, _)| at.elapsed() <= REFUSED_SNAPSHOT_AGE_MAX).map(|(_, bytes)| bytes)
     }
 
-    /// Returns the current size of the reserve.
-    pub(crate) fn reserved_bytes(&self) -> u64 {
-        self.reserve.lock().bytes
+    /// Returns the current size of the ballast.
+    pub(crate) fn ballast_bytes(&self) -> u64 {
+        self.ballast.lock().bytes
     }
 
-    fn measure(&self, reserved_bytes: u64) -> Option<SpaceReport> {
+    fn measure(&self, ballast_bytes: u64) -> Option<SpaceReport> {
         let limits = self.limits?;
         // Some network and FUSE file systems report no size at all.
         let space = self.disk.files().space(&self.dir).ok().filter(|space| space.total_bytes > 0)?;
-        Some(SpaceReport::new(limits, space, reserved_bytes))
+        Some(SpaceReport::new(limits, space, ballast_bytes))
     }
 
-    /// Gives the reserve a size of `bytes`, and returns whether that changed it.
-    fn resize(&self, reserve: &mut Reserve, bytes: u64) -> bool {
-        let before = reserve.bytes;
+    /// Gives the ballast a size of `bytes`, and returns whether that changed it.
+    fn resize(&self, ballast: &mut Ballast, bytes: u64) -> bool {
+        let before = ballast.bytes;
         if bytes == before {
             return false;
         }
         let files = self.disk.files();
-        let path = self.dir.join(RESERVE_FILE);
+        let path = self.dir.join(BALLAST_FILE);
         let resized = blocking(|| -> io::Result<()> {
             let file =
                 files.open(&path, if files.is_file(&path) { OpenMode::Update } else { OpenMode::Create })?;
             let resized = if bytes < before { file.set_len(bytes) } else { file.allocate(bytes) };
-            reserve.bytes = file.size()?;
+            ballast.bytes = file.size()?;
             resized
         });
         match &resized {
             Ok(()) if bytes < before => {
                 tracing::warn!(bytes = before - bytes, "released reserved disk space")
             }
-            Err(error) if !reserve.is_failing => {
-                tracing::warn!(path = %path.display(), %error, "cannot resize the disk reserve; will retry");
+            Err(error) if !ballast.is_failing => {
+                tracing::warn!(path = %path.display(), %error, "cannot resize the disk ballast; will retry");
             }
             _ => {}
         }
-        reserve.is_failing = resized.is_err();
-        reserve.bytes != before
+        ballast.is_failing = resized.is_err();
+        ballast.bytes != before
     }
 }
 
@@ -314,10 +317,10 @@ fn log_pressure(pressure: DiskPressure, report: &SpaceReport) {
 mod tests {
     use super::*;
 
-    /// A reserve of 40, and watermarks of 100 and 150.
-    fn report(free_bytes: u64, reserved_bytes: u64) -> SpaceReport {
-        let limits = SpaceLimits { reserve_bytes: 40, free_bytes_min: 100 };
-        SpaceReport::new(limits, FileSystemSpace { total_bytes: 10_000, free_bytes }, reserved_bytes)
+    /// A ballast of 40, and watermarks of 100 and 150.
+    fn report(free_bytes: u64, ballast_bytes: u64) -> SpaceReport {
+        let limits = SpaceLimits { full_ballast_bytes: 40, free_bytes_min: 100 };
+        SpaceReport::new(limits, FileSystemSpace { total_bytes: 10_000, free_bytes }, ballast_bytes)
     }
 
     #[test]
@@ -332,15 +335,15 @@ mod tests {
     }
 
     #[test]
-    fn released_reserve_does_not_count_as_free() {
+    fn released_ballast_does_not_count_as_free() {
         assert_eq!(report(189, 0).pressure(DiskPressure::Full), DiskPressure::Full);
         assert_eq!((report(189, 0).shortfall_bytes(), report(0, 0).shortfall_bytes()), (1, 190));
         assert_eq!(report(190, 0).pressure(DiskPressure::Full), DiskPressure::None);
     }
 
     #[test]
-    fn running_node_keeps_half_of_the_reserve() {
-        let wanted = |free, reserved| report(free, reserved).wanted_reserve_bytes(DiskPressure::Full);
+    fn running_node_keeps_half_of_the_ballast() {
+        let wanted = |free, ballast| report(free, ballast).wanted_ballast_bytes(DiskPressure::Full);
         assert_eq!([wanted(20, 40), wanted(19, 40), wanted(0, 20), wanted(90, 0)], [40, 20, 20, 0]);
     }
 
@@ -349,7 +352,7 @@ mod tests {
         let limits = |total_bytes| {
             let space = FileSystemSpace { total_bytes, free_bytes: 0 };
             let report = SpaceReport::new(SpaceLimits::default(), space, 0);
-            (report.reserve_bytes >> 20, report.free_bytes_min >> 20)
+            (report.full_ballast_bytes >> 20, report.free_bytes_min >> 20)
         };
         assert_eq!([limits(256 << 20), limits(16 << 40)], [(32, 64), (128, 1024)]);
     }

@@ -5,7 +5,7 @@
 //!   DIR/identity         format version, cluster id, node id and disk id; written once
 //!   DIR/log/             the log database; sideloaded SSTs are in log/tables/
 //!   DIR/mark             the sync marker: the last log batch known to be fsynced
-//!   DIR/reserve          disk space that is held back for when the file system is full
+//!   DIR/reserve          the ballast: disk space that is kept for when the file system is full
 //!   DIR/data/g1-i1-m3/   one replica's data database and snapshots
 //! ```
 //!
@@ -75,7 +75,7 @@ pub struct StoreOptions {
     pub disk: Arc<dyn Disk>,
     /// Whether the log writer runs as a thread (production) or as a task (simulation).
     pub writer_mode: LogWriterMode,
-    /// The reserve and the watermarks. Defaults to `None`, which neither measures nor reserves space.
+    /// The ballast and the watermarks. Defaults to `None`, which neither measures space nor keeps a ballast.
     pub space_limits: Option<SpaceLimits>,
 }
 
@@ -120,7 +120,7 @@ struct StoredIdentity {
 pub enum LogCompaction {
     /// Only if that frees enough space.
     IfWorthwhile,
-    /// Always, even if that needs the reserved disk space.
+    /// Always, even if that needs the ballast.
     Forced,
 }
 
@@ -365,10 +365,10 @@ impl Store {
         &self.writer.metrics
     }
 
-    /// Returns the total size of the files in the data directory, without the reserve. Walks the whole
+    /// Returns the total size of the files in the data directory, without the ballast. Walks the whole
     /// directory tree.
     pub fn directory_bytes(&self) -> u64 {
-        let walk = || self.disk.files().tree_bytes(&self.dir).saturating_sub(self.space.reserved_bytes());
+        let walk = || self.disk.files().tree_bytes(&self.dir).saturating_sub(self.space.ballast_bytes());
         let bytes = blocking(walk);
         *self.directory_size.lock() = Some((Instant::now(), bytes));
         bytes
@@ -401,7 +401,7 @@ impl Store {
             self.writer.write(Vec::new()).await.map_err(failed)?;
         }
         let can_write = |bytes| {
-            if force { self.space.can_write_with_reserve(bytes) } else { self.space.can_write(bytes) }
+            if force { self.space.can_write_with_ballast(bytes) } else { self.space.can_write(bytes) }
         };
         blocking(|| self.log.compact(force, &can_write)).map_err(failed)
     }

@@ -105,7 +105,7 @@ fn encode_disk(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Result {
     let disk = report.disk_status.clone().unwrap_or_default();
     page.gauge(
         "flotilla_node_storage_bytes",
-        "Size of the data directory, without the reserve.",
+        "Size of the data directory, without the ballast.",
         report.storage_bytes,
     )?;
     page.gauge("flotilla_disk_size_bytes", "Size of the data directory's file system.", disk.total_bytes)?;

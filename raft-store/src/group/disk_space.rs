@@ -138,7 +138,7 @@ impl<M: StateMachine> Group<M> {
         if is_urgent || dead >= WORTHWHILE_BYTES_MIN.max(stored / DEAD_FRACTION_DIVISOR) {
             self.compact().await?;
         } else if !self.store().space().can_write(unflushed) {
-            // Without dead data, too little is gained to spend the reserve on it.
+            // Without dead data, too little is gained to spend the ballast on it.
         } else if !is_busy && unflushed >= bytes_min {
             self.run_until_stopped(|group| async move { group.snapshot_now().await }).await?;
         } else if blocking(|| self.pinned_bytes()) >= bytes_min {
@@ -160,7 +160,7 @@ impl<M: StateMachine> Group<M> {
 
     async fn compact_slices(&self) -> Result<(), StoreError> {
         let needed_bytes = self.inner.log.appended_bytes();
-        if !self.store().space().can_write_with_reserve(needed_bytes) {
+        if !self.store().space().can_write_with_ballast(needed_bytes) {
             return Err(StoreError::NoSpace { replica: self.id(), needed_bytes });
         }
         self.snapshot_now().await?;
@@ -169,7 +169,7 @@ impl<M: StateMachine> Group<M> {
             let (stored, dead) = self.stored_and_dead_bytes();
             let output_bytes = (stored - dead).min(SLICE_OUTPUT_BYTES_MAX);
             let needed_bytes = output_bytes + output_bytes / 8;
-            if !self.store().space().can_write_with_reserve(needed_bytes) {
+            if !self.store().space().can_write_with_ballast(needed_bytes) {
                 // The snapshot may be all that keeps the files of an earlier compaction.
                 if blocking(|| self.pinned_bytes()) > 0 {
                     self.rebuild_snapshot()?;

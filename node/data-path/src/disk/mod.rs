@@ -89,7 +89,7 @@ impl DiskUpkeep {
             write_median_ms: latency.median.map(millis),
             total_bytes: report.total_bytes,
             free_bytes: report.free_bytes,
-            reserved_bytes: report.reserved_bytes,
+            reserved_bytes: report.ballast_bytes,
             free_bytes_min: report.free_bytes_min,
             shortfall_bytes: report.shortfall_bytes(),
             refused_snapshot_bytes: space.refused_snapshot_bytes().unwrap_or(0),

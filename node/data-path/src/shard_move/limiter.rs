@@ -32,8 +32,8 @@ const BUSY_DELTA_CHUNK_BYTES: usize = 256 * 1024;
 /// Replaces [`BUSY_DELTA_CHUNK_BYTES`] once a round of the delta phase was no smaller than the previous one.
 /// Small chunks would spend most of their time queueing.
 const CATCH_UP_CHUNK_BYTES: usize = 1024 * 1024;
-/// How long a slot stays reserved between two chunks. After that, the move's leader has probably changed.
-const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a move keeps its slot between two chunks. After that, the move's leader has probably changed.
+const IDLE_SLOT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A chunk is charged to the rate limit in slices, this many per second. The rate limiter does not refund a
 /// cancelled wait, so this bounds what a cancelled move costs the others.
 const SLICES_PER_SECOND: u64 = 20;
@@ -63,7 +63,7 @@ struct Inner {
     /// The current number of slots, including those in use.
     slot_count: Mutex<usize>,
     /// The slots of moves that are between two chunks, and since when.
-    reserved: Mutex<BTreeMap<MoveKey, (MoveSlot, Instant)>>,
+    kept: Mutex<BTreeMap<MoveKey, (MoveSlot, Instant)>>,
     rate: RateLimiter,
 }
 
@@ -76,7 +76,7 @@ impl MoveLimiter {
             node_limits,
             slots: Arc::new(Semaphore::new(node_limits.moves_max)),
             slot_count: Mutex::new(node_limits.moves_max),
-            reserved: Mutex::default(),
+            kept: Mutex::default(),
             rate: RateLimiter::new(node_limits.bytes_per_second),
         }))
     }
@@ -97,29 +97,29 @@ impl MoveLimiter {
         let mut acquire = pin!(self.0.slots.clone().acquire_owned());
         loop {
             self.resize(self.limits().moves_max);
-            self.0.reserved.lock().retain(|_, (_, since)| since.elapsed() < SLOT_RESERVATION_TIMEOUT);
-            if let Ok(slot) = timeout(SLOT_RESERVATION_TIMEOUT, acquire.as_mut()).await {
+            self.0.kept.lock().retain(|_, (_, since)| since.elapsed() < IDLE_SLOT_TIMEOUT);
+            if let Ok(slot) = timeout(IDLE_SLOT_TIMEOUT, acquire.as_mut()).await {
                 return slot.ok();
             }
         }
     }
 
-    /// Reserves `slot` for the move's next chunk, unless the limit has been lowered below the number of
+    /// Keeps `slot` for the move's next chunk, unless the limit has been lowered below the number of
     /// slots.
-    pub(super) fn reserve_slot(&self, key: MoveKey, slot: MoveSlot) {
+    pub(super) fn keep_slot(&self, key: MoveKey, slot: MoveSlot) {
         let target = self.limits().moves_max;
         let mut count = self.0.slot_count.lock();
         if *count > target {
             *count -= 1;
             slot.forget();
         } else {
-            self.0.reserved.lock().insert(key, (slot, Instant::now()));
+            self.0.kept.lock().insert(key, (slot, Instant::now()));
         }
     }
 
-    /// Takes the slot that is reserved for the move. Dropping the slot frees it.
+    /// Takes the slot that was kept for the move. Dropping the slot frees it.
     pub(super) fn take_slot(&self, key: MoveKey) -> Option<MoveSlot> {
-        self.0.reserved.lock().remove(&key).map(|(slot, _)| slot)
+        self.0.kept.lock().remove(&key).map(|(slot, _)| slot)
     }
 
     /// Returns the number of moves that hold a slot.
@@ -133,7 +133,7 @@ impl MoveLimiter {
             self.0.slots.add_permits(target - *count);
             *count = target;
         } else if target < *count {
-            // Slots that are in use are removed by `reserve_slot`.
+            // Slots that are in use are removed by `keep_slot`.
             *count -= self.0.slots.forget_permits(*count - target);
         }
     }
@@ -239,25 +239,25 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slot_stays_reserved_between_chunks_until_timeout() {
+    async fn move_keeps_its_slot_between_chunks_until_timeout() {
         let (dir, topology) = topology("slots");
         let limiter = limiter(&topology, 1, 0);
         let key = |shard| MoveKey { gid: GroupId(1), config: ConfigNum(1), shard: ShardId(shard) };
         let slot = limiter.acquire_slot().await.expect("the slot is free");
         let mut other = pin!(limiter.acquire_slot());
         assert!(is_waiting(other.as_mut()).await, "only one move may run");
-        limiter.reserve_slot(key(1), slot);
-        assert!(is_waiting(other.as_mut()).await, "the slot stays reserved between chunks");
-        let slot = limiter.take_slot(key(1)).expect("the slot is reserved");
+        limiter.keep_slot(key(1), slot);
+        assert!(is_waiting(other.as_mut()).await, "the move keeps its slot between chunks");
+        let slot = limiter.take_slot(key(1)).expect("the slot was kept");
         assert!(limiter.take_slot(key(1)).is_none() && is_waiting(other.as_mut()).await);
         // The shard is sealed, or a chunk failed.
         drop(slot);
         let slot = other.await.expect("the waiting move gets the slot");
-        // The group's leader changes, so this reservation is never used.
-        limiter.reserve_slot(key(2), slot);
+        // The group's leader changes, so this slot is never taken.
+        limiter.keep_slot(key(2), slot);
         let start = Instant::now();
-        let slot = limiter.acquire_slot().await.expect("the reservation expires");
-        assert!(start.elapsed() <= 2 * SLOT_RESERVATION_TIMEOUT, "{:?}", start.elapsed());
+        let slot = limiter.acquire_slot().await.expect("the idle slot is freed");
+        assert!(start.elapsed() <= 2 * IDLE_SLOT_TIMEOUT, "{:?}", start.elapsed());
         // Lowering the limit from three to one removes two slots without waiting for their moves to finish.
         let set = |revision, moves_max| {
             let settings = Some(ClusterSettings { moves_max, ..ClusterSettings::default() });
@@ -270,7 +270,7 @@ mod tests {
             limiter.acquire_slot().await.expect("third slot"),
         ];
         set(2, Some(1));
-        all.into_iter().zip(3..).for_each(|(slot, shard)| limiter.reserve_slot(key(shard), slot));
+        all.into_iter().zip(3..).for_each(|(slot, shard)| limiter.keep_slot(key(shard), slot));
         assert_eq!((3..=5).filter(|shard| limiter.take_slot(key(*shard)).is_some()).count(), 1);
         std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
     }

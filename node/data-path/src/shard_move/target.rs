@@ -141,7 +141,7 @@ impl MoveTarget {
             drop(self.delete_at_source(shard, config, from).await);
         }
         if let Some(slot) = slot {
-            self.context.moves.limiter.reserve_slot(key, slot);
+            self.context.moves.limiter.keep_slot(key, slot);
         }
         Ok(Outcome::Transfer(TransferReply::Chunk(chunk)))
     }
@@ -164,12 +164,12 @@ impl MoveTarget {
         cursor: &TransferCursor,
         seal: bool,
     ) -> Option<MoveSlot> {
-        let reserved = self.context.moves.limiter.take_slot(key);
+        let kept = self.context.moves.limiter.take_slot(key);
         if seal {
             return None;
         }
-        if reserved.is_some() || cursor.phase() == TransferPhase::Delta {
-            return reserved;
+        if kept.is_some() || cursor.phase() == TransferPhase::Delta {
+            return kept;
         }
         self.unless_rolled_back(key, from, self.context.moves.limiter.acquire_slot()).await.flatten()
     }

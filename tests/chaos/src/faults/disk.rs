@@ -100,10 +100,10 @@ async fn fill_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option
         // Otherwise timing would decide whether the observer sees a full disk or a node that is down.
         error = supervise(ctx, node), if ctx.is_observed() => return Err(error),
     }
-    disk(ctx, node)?.remove_ballast();
+    disk(ctx, node)?.remove_filler();
     let log = ctx.nodes.node(node)?.process.log_text();
     let enospc_count = log.get(before..).unwrap_or_default().matches("No space left").count();
-    // A node that releases its reserve leaves some space free again.
+    // A node that releases its ballast leaves some space free again.
     let has_released = log.get(before..).unwrap_or_default().contains("released reserved disk space");
     ctx.force_restart(node).await?;
     let evidence = format!("{free_bytes} bytes were free; the node logged ENOSPC {enospc_count} times");

@@ -10,7 +10,7 @@ use super::power;
 
 /// The size of a disk. The image is sparse, so only written blocks use space on the host.
 const DISK_BYTES: u64 = 1 << 30;
-const BALLAST: &str = "ballast";
+const FILLER: &str = "filler";
 
 /// A node's disk. Dropping this value does not unmount it; the `cleanup` module does.
 #[derive(Debug)]
@@ -67,13 +67,13 @@ impl Disk {
         run(&["sync", "-f", &path_string(&self.mount)]).await.map(drop)
     }
 
-    /// Fills the disk with ballast files and returns the number of bytes still free.
+    /// Fills the disk with filler files and returns the number of bytes still free.
     pub async fn fill(&self) -> Result<u64> {
-        let ballast = self.mount.join(BALLAST);
+        let filler = self.mount.join(FILLER);
         let free = self.free_bytes().await?;
         // `fallocate` can fail partway if the node writes concurrently. `dd` then fills the remaining space.
-        drop(run(&["fallocate", "-l", &free.to_string(), &path_string(&ballast)]).await);
-        let rest = path_string(&self.mount.join(format!("{BALLAST}2")));
+        drop(run(&["fallocate", "-l", &free.to_string(), &path_string(&filler)]).await);
+        let rest = path_string(&self.mount.join(format!("{FILLER}2")));
         drop(
             run(&["dd", "if=/dev/zero", &format!("of={rest}"), "bs=4096", "count=65536", "conv=fsync"]).await,
         );
@@ -81,8 +81,8 @@ impl Disk {
     }
 
     /// Removes the files that [`Self::fill`] created.
-    pub fn remove_ballast(&self) {
-        for name in [BALLAST.to_owned(), format!("{BALLAST}2")] {
+    pub fn remove_filler(&self) {
+        for name in [FILLER.to_owned(), format!("{FILLER}2")] {
             // Either file may not exist.
             drop(fs::remove_file(self.mount.join(name)));
         }

@@ -229,7 +229,7 @@ mod root {
         delete(&client, "doomed", 56).await;
         let put = async || client.put("new", "value").await.map_err(|error| error.to_string());
         eventually("writes resume", WAIT_TIMEOUT, put).await;
-        assert_eq!(fs::metadata(data_dir.join("reserve")).expect("the reserve").len(), 32 * MIB);
+        assert_eq!(fs::metadata(data_dir.join("reserve")).expect("the ballast").len(), 32 * MIB);
         assert!(client.get("kept-3").await.expect("a read").is_some());
         cluster.finish().await;
     }

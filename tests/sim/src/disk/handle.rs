@@ -20,7 +20,7 @@ use flotilla_env::rng::mix;
 /// How often a stalled write checks whether the stall has ended.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The size that a disk reports, whatever it holds. It scales a node's automatic reserve and watermarks down
+/// The size that a disk reports, whatever it holds. It scales a node's automatic ballast and watermarks down
 /// to 64, 128 and 192 KiB.
 const REPORTED_TOTAL_BYTES: u64 = 512 * 1024;
 /// The free space of a disk without a capacity limit.

@@ -1,4 +1,4 @@
-//! Scripted runs in which another process fills a node's disk. A simulated disk has a reserve of 64 KiB and
+//! Scripted runs in which another process fills a node's disk. A simulated disk has a ballast of 64 KiB and
 //! watermarks of 128 and 192 KiB.
 
 use std::sync::Arc;
@@ -122,7 +122,7 @@ fn collections_can_shrink_on_a_full_disk() {
 }
 
 #[test]
-fn reserve_lets_nodes_restart_on_disks_filled_to_the_last_byte() {
+fn ballast_lets_nodes_restart_on_disks_filled_to_the_last_byte() {
     for (disk_reserve_bytes, restarts) in [(0, true), (1, false)] {
         simulate(NodeSettings { disk_reserve_bytes, ..NodeSettings::default() }, async |world, client| {
             for node in 1..=3 {

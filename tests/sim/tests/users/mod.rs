@@ -129,7 +129,7 @@ fn node_without_rules_admits_no_user_and_takes_none_from_a_stale_replica() {
 fn full_disk_neither_blocks_a_revocation_nor_undoes_it() {
     for (has_space_before_restart, expected) in [(false, [None; 2]), (true, [Some(true), Some(false)])] {
         simulate(async |world, client, tokens| {
-            // The node frees its reserve once, so fill the disk again.
+            // The node frees its ballast once, so fill the disk again.
             for _ in 0..2 {
                 world.host(NODE).disk.fill(0);
                 sleep(SETTLE).await;
