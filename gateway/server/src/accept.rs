@@ -5,7 +5,7 @@
 //! * A new connection must complete a handshake within a timeout. On the gRPC port the handshake is the
 //!   HTTP/2 preface; after it, the server's keep-alive detects dead peers. On the HTTP port the handshake
 //!   never completes. Instead, the timeout starts again whenever the connection makes progress
-//!   ([`KeepAlive`]), and a connection that is in use is evicted only after those that are not.
+//!   ([`ProgressTracker`]), and a connection that is in use is evicted only after those that are not.
 //!   On the Redis port the handshake is the first byte. It has no timeout, because clients open the
 //!   connections of a pool long before they use them.
 //! * At the limit, the [`Acceptor`] evicts the oldest connection that has not completed its handshake. If
@@ -40,7 +40,7 @@ use tokio_stream::Stream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
-use crate::http_server::{Handling, KeepAlive};
+use crate::http_server::{Handling, ProgressTracker};
 use crate::quota::{ClientQuota, NodeQuota};
 use crate::{Port, tls};
 
@@ -404,7 +404,7 @@ struct Handshake {
     /// The number of bytes still to be received.
     bytes: usize,
     timeout: Option<Pin<Box<Sleep>>>,
-    keep_alive: Option<KeepAlive>,
+    progress: Option<ProgressTracker>,
 }
 
 impl Connection {
@@ -418,7 +418,7 @@ impl Connection {
         let handshake = Some(Handshake {
             bytes: limits.handshake_bytes,
             timeout: (limits.timed != Timed::Nothing).then(|| Box::pin(sleep(limits.handshake_timeout))),
-            keep_alive: (limits.timed == Timed::Progress).then(KeepAlive::default),
+            progress: (limits.timed == Timed::Progress).then(ProgressTracker::default),
         });
         Self {
             stream,
@@ -448,10 +448,9 @@ impl Connection {
     }
 
     // Restarts the timeout of an HTTP connection if `is_progress` returns true.
-    fn keep_alive(&mut self, is_progress: impl FnOnce(&mut KeepAlive) -> bool) {
-        if let Some(Handshake { keep_alive: Some(keep_alive), timeout: Some(timeout), .. }) =
-            &mut self.handshake
-            && is_progress(keep_alive)
+    fn track_progress(&mut self, is_progress: impl FnOnce(&mut ProgressTracker) -> bool) {
+        if let Some(Handshake { progress: Some(tracker), timeout: Some(timeout), .. }) = &mut self.handshake
+            && is_progress(tracker)
         {
             timeout.as_mut().reset(Instant::now() + HTTP_LIMITS.handshake_timeout);
             self.permit.used.store(true, Ordering::Relaxed);
@@ -493,7 +492,7 @@ impl AsyncRead for Connection {
             tls::warn_if_handshake(&buffer.filled()[before..]);
         }
         this.permit.quota.record_transfer(buffer.filled().len() - before);
-        this.keep_alive(|keep_alive| keep_alive.on_read(buffer.filled().len() - before));
+        this.track_progress(|tracker| tracker.on_read(buffer.filled().len() - before));
         if let Some(handshake) = &mut this.handshake {
             handshake.bytes = handshake.bytes.saturating_sub(buffer.filled().len() - before);
             if handshake.bytes == 0 {
@@ -510,7 +509,7 @@ impl AsyncWrite for Connection {
         let this = self.get_mut();
         let written = ready!(Pin::new(this.check_handshake(cx)?).poll_write(cx, bytes))?;
         this.permit.quota.record_transfer(written);
-        this.keep_alive(|keep_alive| keep_alive.on_write(written));
+        this.track_progress(|tracker| tracker.on_write(written));
         Poll::Ready(Ok(written))
     }
 
@@ -530,7 +529,7 @@ impl AsyncWrite for Connection {
         let this = self.get_mut();
         let written = ready!(Pin::new(this.check_handshake(cx)?).poll_write_vectored(cx, slices))?;
         this.permit.quota.record_transfer(written);
-        this.keep_alive(|keep_alive| keep_alive.on_write(written));
+        this.track_progress(|tracker| tracker.on_write(written));
         Poll::Ready(Ok(written))
     }
 

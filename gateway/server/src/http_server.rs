@@ -39,14 +39,14 @@ const PROGRESS_BYTES: usize = 64 * 1024;
 /// Progress is any part of a response, the start of the next request, and every 64 KiB of a request. A slow
 /// link can therefore carry a large value, but a client cannot keep a request open by sending single bytes.
 #[derive(Default)]
-pub(crate) struct KeepAlive {
+pub(crate) struct ProgressTracker {
     /// Whether nothing has been read since the last write.
     responded: bool,
     /// The bytes read since the last progress.
     read_bytes: usize,
 }
 
-impl KeepAlive {
+impl ProgressTracker {
     /// Records a read of `bytes`, and returns whether that is progress.
     pub(crate) fn on_read(&mut self, bytes: usize) -> bool {
         self.read_bytes += bytes;
