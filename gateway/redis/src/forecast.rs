@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use flotilla_client::Reply;
 
-/// A lead delays writers, so it doubles beyond this only if an attempt has used it up.
-const SPARE_LEAD_MAX: Duration = Duration::from_millis(250);
+/// A long horizon delays writers, so it doubles beyond this only if an attempt has used it up.
+const SPARE_HORIZON_MAX: Duration = Duration::from_millis(250);
 
 /// The future time of one attempt.
 pub(super) struct Forecast {
-    lead_ms: u64,
+    horizon_ms: u64,
     /// The time by the node's clock. It is chosen after the first load, which may wait for other holders.
     time_ms: Option<u64>,
     /// The same time by the shards' clocks, once a key with a TTL has shown them.
@@ -27,25 +27,25 @@ pub(super) struct Forecast {
 }
 
 impl Forecast {
-    /// Returns a forecast that leaves an attempt the time `lead` to find its keys.
-    pub fn new(lead: Duration) -> Self {
-        let lead_ms = u64::try_from(lead.as_millis()).unwrap_or(u64::MAX);
-        Self { lead_ms, time_ms: None, shard_time_ms: None, is_late: false, expects_expiry: false }
+    /// Returns a forecast that leaves an attempt the time `horizon` to find its keys.
+    pub fn new(horizon: Duration) -> Self {
+        let horizon_ms = u64::try_from(horizon.as_millis()).unwrap_or(u64::MAX);
+        Self { horizon_ms, time_ms: None, shard_time_ms: None, is_late: false, expects_expiry: false }
     }
 
-    pub fn lead(&self) -> Duration {
-        Duration::from_millis(self.lead_ms)
+    pub fn horizon(&self) -> Duration {
+        Duration::from_millis(self.horizon_ms)
     }
 
-    /// Returns the lead for the next attempt, after this one has failed.
-    pub fn next_lead(&self) -> Duration {
-        let doubled = self.lead() * 2;
-        if self.is_late { doubled } else { doubled.min(SPARE_LEAD_MAX).max(self.lead()) }
+    /// Returns the horizon for the next attempt, after this one has failed.
+    pub fn next_horizon(&self) -> Duration {
+        let doubled = self.horizon() * 2;
+        if self.is_late { doubled } else { doubled.min(SPARE_HORIZON_MAX).max(self.horizon()) }
     }
 
     /// Returns the Unix time of all runs. The first call chooses it.
     pub fn time_ms(&mut self, now_ms: u64) -> u64 {
-        *self.time_ms.get_or_insert(now_ms.saturating_add(self.lead_ms))
+        *self.time_ms.get_or_insert(now_ms.saturating_add(self.horizon_ms))
     }
 
     pub fn shard_time_ms(&self) -> Option<u64> {

@@ -42,7 +42,7 @@ use super::forecast::Forecast;
 use super::lister::Lister;
 use super::overlay::{Need, Overlay};
 use super::pubsub;
-use super::retry::{Conflict, LEAD_MAX, Losses, Retry, Step, next_step};
+use super::retry::{Conflict, HORIZON_MAX, Losses, Retry, Step, next_step};
 use super::working_memory::Meter;
 
 /// The runs after which an attempt halves its batches with each further run. A script that finds its keys one
@@ -191,7 +191,7 @@ impl<'a> Execution<'a> {
             has_read_time: overlay.has_observed_time(),
             is_behind_time: self.is_behind_time(),
             round_time: self.round_time,
-            suggested_lead: overlay.forecast().map(Forecast::next_lead),
+            suggested_horizon: overlay.forecast().map(Forecast::next_horizon),
             elapsed: self.started.elapsed(),
             time_left: self.deadline.saturating_duration_since(Instant::now()),
         }
@@ -207,7 +207,7 @@ impl<'a> Execution<'a> {
         if retry.reserves_keys {
             self.reserve_keys();
         }
-        let mut overlay = self.overlay.for_retry(retry.lead.map(Forecast::new));
+        let mut overlay = self.overlay.for_retry(retry.horizon.map(Forecast::new));
         if self.losses.keys_keep_expiring() {
             if let Some(reservation) = &mut self.reservation {
                 reservation.pause_clocks();
@@ -227,7 +227,7 @@ impl<'a> Execution<'a> {
             format!(
                 "the script reads TIME, did not find and load its keys within {} seconds, and had no \
                  effect: retry, or pass the keys in KEYS",
-                LEAD_MAX.as_secs()
+                HORIZON_MAX.as_secs()
             )
         } else if self.losses.keys_keep_expiring() && self.overlay.has_observed_time() {
             "the request reads TIME, its keys were busy or did not expire on time for 10 seconds, and it had \
@@ -513,7 +513,7 @@ impl<'a> Execution<'a> {
             if remaining.is_zero() {
                 break;
             }
-            if remaining > forecast.lead() {
+            if remaining > forecast.horizon() {
                 return false;
             }
             sleep(remaining).await;

@@ -22,10 +22,10 @@ const EXPIRIES_BEFORE_PAUSE: usize = 2;
 /// The attempts that a script loses to expiry before it runs on a forecast, if it keeps finding new keys.
 const EXPIRIES_BEFORE_FORECAST: usize = 4;
 /// The loads and runs for which a forecast leaves time at least.
-const LEAD_ROUNDS: u32 = 4;
+const HORIZON_ROUNDS: u32 = 4;
 /// The bounds of how far a forecast looks ahead. The writers of its keys wait that long.
-const LEAD_MIN: Duration = Duration::from_millis(10);
-pub(super) const LEAD_MAX: Duration = Duration::from_secs(2);
+const HORIZON_MIN: Duration = Duration::from_millis(10);
+pub(super) const HORIZON_MAX: Duration = Duration::from_secs(2);
 
 /// The attempts that an execution has lost, apart from those after which it halved its batches.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -58,8 +58,8 @@ pub(super) struct Conflict {
     pub is_behind_time: bool,
     /// How long the latest run that found new keys took, with their load, if there was one.
     pub round_time: Option<Duration>,
-    /// The lead that its forecast suggests for the next one, if it had one.
-    pub suggested_lead: Option<Duration>,
+    /// The horizon that its forecast suggests for the next one, if it had one.
+    pub suggested_horizon: Option<Duration>,
     /// The time since the first attempt began.
     pub elapsed: Duration,
     /// The time until it is too late to begin another.
@@ -83,7 +83,7 @@ pub(super) struct Retry {
     pub reserves_keys: bool,
     pub serves_blocked_clients: bool,
     /// How far its forecast looks ahead, if it needs one.
-    pub lead: Option<Duration>,
+    pub horizon: Option<Duration>,
 }
 
 /// Returns the step after `conflict`, which follows the `earlier` losses.
@@ -101,7 +101,7 @@ pub(super) fn next_step(earlier: Losses, conflict: &Conflict) -> Step {
         losses,
         reserves_keys: needs_reservation(losses, conflict),
         serves_blocked_clients: losses.conflicts < SERVING_CONFLICTS_MAX,
-        lead: needs_forecast(losses, conflict).then(|| lead(conflict)),
+        horizon: needs_forecast(losses, conflict).then(|| horizon(conflict)),
     })
 }
 
@@ -114,18 +114,18 @@ fn needs_reservation(losses: Losses, conflict: &Conflict) -> bool {
 }
 
 fn needs_forecast(losses: Losses, conflict: &Conflict) -> bool {
-    let may_change_keys = conflict.suggested_lead.is_some()
+    let may_change_keys = conflict.suggested_horizon.is_some()
         || losses.expiries >= EXPIRIES_BEFORE_FORECAST
         || conflict.is_behind_time;
     let reads_time_of_held_keys = losses.keys_keep_expiring() && conflict.has_read_time;
     (may_change_keys && conflict.round_time.is_some()) || reads_time_of_held_keys
 }
 
-fn lead(conflict: &Conflict) -> Duration {
-    let needed = conflict.round_time.unwrap_or_default() * LEAD_ROUNDS;
-    let wanted = needed.max(conflict.suggested_lead.unwrap_or_default());
+fn horizon(conflict: &Conflict) -> Duration {
+    let needed = conflict.round_time.unwrap_or_default() * HORIZON_ROUNDS;
+    let wanted = needed.max(conflict.suggested_horizon.unwrap_or_default());
     // The leases last for twice the time that the work has taken.
-    wanted.min(conflict.elapsed).min(conflict.time_left).clamp(LEAD_MIN, LEAD_MAX)
+    wanted.min(conflict.elapsed).min(conflict.time_left).clamp(HORIZON_MIN, HORIZON_MAX)
 }
 
 #[cfg(test)]
@@ -148,7 +148,7 @@ mod tests {
                 retry.reserves_keys.then(|| "reserve".to_owned()),
                 (!retry.serves_blocked_clients).then(|| "serve no others".to_owned()),
                 losses.keys_keep_expiring().then(|| "pause".to_owned()),
-                retry.lead.map(|lead| format!("forecast {lead:?}")),
+                retry.horizon.map(|horizon| format!("forecast {horizon:?}")),
             ];
         }
         remedies.into_iter().flatten().collect::<Vec<_>>().join(", ")
@@ -184,7 +184,7 @@ mod tests {
             (1, Conflict { round_time: None, ..behind }, "retry, reserve"),
             (1, Conflict { elapsed: ms(150), ..behind }, "retry, reserve, forecast 150ms"),
             (1, Conflict { time_left: ms(50), ..behind }, "retry, reserve, forecast 50ms"),
-            (1, Conflict { suggested_lead: Some(ms(3000)), ..expiring }, "retry, reserve, forecast 2s"),
+            (1, Conflict { suggested_horizon: Some(ms(3000)), ..expiring }, "retry, reserve, forecast 2s"),
         ] {
             assert_eq!(step_after(count, conflict), expected, "{count} times {conflict:?}");
         }

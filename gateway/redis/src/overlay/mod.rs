@@ -594,7 +594,7 @@ impl Overlay {
 
     /// Returns an empty overlay on which a run stops at the first key that is not loaded.
     pub fn without_guesses(&self) -> Self {
-        let forecast = self.forecast.as_ref().map(|forecast| Forecast::new(forecast.lead()));
+        let forecast = self.forecast.as_ref().map(|forecast| Forecast::new(forecast.horizon()));
         Self { may_guess: false, forecast, uses_node_clock: self.uses_node_clock, ..self.cleared() }
     }
 
