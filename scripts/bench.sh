@@ -118,8 +118,8 @@ for seconds in "$RUN_SECONDS" "${BENCH_LARGE_SECONDS:-600}"; do
         refuse_to_publish "runs of $seconds s are too short: measure for at least $RUN_SECONDS_MIN s"
 done
 for program in "$FLOTILLA" "$FLOTILLA-lab"; do
-    # Rust compiles this message into a program only if debug assertions are on.
-    if grep -qF 'unsafe precondition(s) violated' "$program"; then
+    # Only the build of `make up` and `make test` has this symbol (common/types/src/mutants.rs).
+    if grep -qF 7mutants8INJECTED "$program"; then
         refuse_to_publish "$program is a development build: run make bench"
     fi
 done

@@ -27,7 +27,7 @@ export CARGO_PROFILE_RELEASE_LTO=thin CARGO_PROFILE_RELEASE_OPT_LEVEL=3
 # where LTO generates all machine code. The explicit --target keeps FLAG away from build scripts and
 # procedural macros.
 build() {
-    cargo rustc --release -p flotilla-sim --bin flotilla-sim --features mutants \
+    cargo rustc --release -p flotilla-sim --bin flotilla-sim \
         --target "$HOST" "${CARGO_FLAGS[@]}" \
         --config "target.$HOST.rustflags=['--cfg=tokio_unstable'${1:+, '$1'}]" -- "${@:2}"
 }

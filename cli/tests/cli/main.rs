@@ -7,6 +7,7 @@ mod finalize;
 mod help;
 mod import;
 mod migration_store;
+mod mutants;
 mod packaged_files;
 mod reference;
 mod surroundings;

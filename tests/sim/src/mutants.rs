@@ -19,7 +19,7 @@ const MUTANT_TIMEOUT_SECONDS: u64 = 60;
 /// The command-line options for mutation testing.
 #[derive(Args, Clone, Debug)]
 pub struct MutantArguments {
-    /// Inject this bug into --seed. Requires a dev build or the `mutants` feature.
+    /// Inject this bug into --seed.
     #[arg(long, requires = "seed", conflicts_with_all = ["shrink", "seeds", "minutes", "matrix", "mutants"])]
     pub mutant: Option<String>,
     /// Inject each bug in turn, run seeds until it is detected, and print a table.
@@ -45,17 +45,12 @@ pub struct MutantArguments {
 /// Injects the mutant called `name` into this process.
 ///
 /// # Errors
-/// Fails if the name is unknown or the build has no mutants.
+/// Fails if the name is unknown.
 pub fn enable(name: &str) -> anyhow::Result<()> {
     let names = || Mutant::ALL.map(Mutant::name).join(", ");
     let bug = Mutant::from_name(name)
         .with_context(|| format!("unknown mutant {name}; the mutants are {}", names()))?;
-    inject(bug)
-}
-
-fn inject(bug: Mutant) -> anyhow::Result<()> {
-    let is_injected = flotilla_types::mutants::inject(bug);
-    anyhow::ensure!(is_injected, "cannot inject {}: use a dev build, or --features mutants", bug.name());
+    flotilla_types::mutants::inject(bug);
     Ok(())
 }
 

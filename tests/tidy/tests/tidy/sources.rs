@@ -65,19 +65,12 @@ fn each_crate_has_at_most_one_integration_test_binary() {
     }
 }
 
-/// Every build with debug assertions contains the mutants.
 #[test]
-fn only_the_simulator_injects_mutants_and_release_profiles_have_none() {
+fn only_the_simulator_injects_mutants() {
     let mut callers = files(&root(), &["rs"]);
     callers.retain(|path| read(path).contains(concat!("mutants::", "inject")));
     let callers: Vec<_> = callers.iter().map(|path| relative_path(path)).collect();
     assert_eq!(callers, ["tests/sim/src/mutants.rs"]);
-
-    let manifest: toml::Table = read(&root().join("Cargo.toml")).parse().expect("TOML");
-    let profiles = manifest["profile"].as_table().expect("a table of profiles");
-    for (name, profile) in profiles.iter().filter(|(name, _)| !["dev", "test"].contains(&name.as_str())) {
-        assert!(!profile.to_string().contains("debug-assertions = true"), "profile {name} has mutants");
-    }
 }
 
 #[test]
