@@ -1,8 +1,8 @@
 //! Invariants of the Raft log and of apply, checked before every change that openraft requests.
 //!
 //! A violation means a bug in openraft or in this crate, or a peer that does not follow the protocol. Going
-//! on would corrupt the replica, so [`enforce`] refuses the change and the replica stops. A release build
-//! does not panic, because no message from a peer may crash the process.
+//! on would corrupt the replica, so [`enforce`] refuses the change and the replica stops. Without debug
+//! assertions it does not panic, because no message from a peer may crash the process.
 
 use std::io;
 

@@ -1,7 +1,7 @@
 //! The legal changes of a shard's state and of the group's row, asserted whenever apply stores one.
 //!
-//! These are debug assertions: they run in tests and in the simulator, but not in release builds, because no
-//! command may crash a server. Apply refuses every command that would violate one.
+//! Apply refuses every command that would violate one, so a violation is a bug. Every build asserts them,
+//! because it is better to stop than to store a state that may lose data.
 
 use flotilla_types::mutants::{self, Mutant};
 

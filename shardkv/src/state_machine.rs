@@ -133,10 +133,7 @@ impl ShardKv {
     /// Replaces a shard's state in memory after a client write. The row is written only once, at the end of
     /// the apply batch, which usually has many writes to the same shard.
     pub(crate) fn store_shard_deferred(&mut self, shard: ShardId, state: ShardState) {
-        debug_assert!(
-            self.state(shard).is_serving(),
-            "a write was applied to shard {shard}, which does not serve"
-        );
+        assert!(self.state(shard).is_serving(), "a write was applied to shard {shard}, which does not serve");
         self.assert_legal_change(shard, &state);
         self.dirty_shards.insert(shard);
         self.cache_state(shard, state);
@@ -144,7 +141,7 @@ impl ShardKv {
 
     fn assert_legal_change(&self, shard: ShardId, new: &ShardState) {
         let old = self.state(shard);
-        debug_assert_eq!(shard_violation(old, new, &self.group), None, "shard {shard}: {old:?} -> {new:?}");
+        assert_eq!(shard_violation(old, new, &self.group), None, "shard {shard}: {old:?} -> {new:?}");
     }
 
     fn cache_state(&mut self, shard: ShardId, state: ShardState) {
@@ -158,7 +155,7 @@ impl ShardKv {
 
     /// Replaces the group-wide state, in memory and in its row.
     pub(crate) fn store_group(&mut self, rows: &mut IndexedWriteBatch<'_>, group: GroupRow) {
-        debug_assert_eq!(group_violation(&self.group, &group), None, "{:?} -> {group:?}", self.group);
+        assert_eq!(group_violation(&self.group, &group), None, "{:?} -> {group:?}", self.group);
         rows.put(RowKey::Group.encode(), group.to_bytes());
         self.group = group;
     }

@@ -214,8 +214,8 @@ impl ShardWriteBatch<'_, '_> {
     }
 }
 
-/// Decreases one of a shard's counts. An underflow is a bug, but it saturates in release builds so that it
-/// cannot crash a server.
+/// Decreases one of a shard's counts. An underflow is a bug, but no data depends on a count, so without debug
+/// assertions it saturates.
 pub(crate) fn subtract(count: &mut u64, amount: u64) {
     debug_assert!(*count >= amount, "a shard's count underflows: {count} - {amount}");
     *count = count.saturating_sub(amount);

@@ -58,7 +58,7 @@ impl EntryCache {
     }
 
     pub fn push(&mut self, entry: Entry, bytes: usize, op_sequence: u64) {
-        debug_assert!(
+        assert!(
             self.entries.back().is_none_or(|last| last.op_sequence <= op_sequence),
             "eviction relies on entries becoming durable in log order"
         );

@@ -162,9 +162,9 @@ impl<M: StateMachine> Replica<M> {
         for (entry, _) in entries.iter().take_while(|_| meter.bytes() < BATCH_WORK_BYTES_MAX) {
             if !self.allows_gaps {
                 check_order(&applied, entry.log_id.index)?;
-                debug_assert_eq!(invariants::entries_follow(applied.last, [entry.log_id]), Ok(()));
+                assert_eq!(invariants::entries_follow(applied.last, [entry.log_id]), Ok(()));
             }
-            debug_assert!(sst.is_none(), "an entry with an SST must end its apply batch");
+            assert!(sst.is_none(), "an entry with an SST must end its apply batch");
             let responses = match entry.payload.clone() {
                 Payload::Blank => Responses::default(),
                 Payload::Membership(members) => {

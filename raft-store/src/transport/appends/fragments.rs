@@ -52,7 +52,7 @@ impl Outgoing {
 
     /// Starts the next message.
     pub fn start(&mut self, message: &pb::Appends) {
-        debug_assert!(!self.has_unsent(), "the fragments of two messages must not mix");
+        assert!(!self.has_unsent(), "the fragments of two messages must not mix");
         self.unsent = message.encode_to_vec().into();
     }
 
