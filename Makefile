@@ -1,8 +1,7 @@
 # `make up` and `make test` need only Rust, make, a C++ compiler and libclang, and do not need root.
 #
-# `up` and `lab` use the release profile, and `dist` and `bench` the dist profile. Tests, lints and `sim` use
-# the dev profile, which has debug assertions on. RocksDB is compiled once per host (scripts/rocksdb.sh).
-# Once a target has built anything, plain cargo uses that library too.
+# All targets share one build, the dev profile, except for `dist`, `bench`, `soak` and `test-large`.
+# RocksDB is compiled once per host (scripts/rocksdb.sh). After any target, plain cargo uses that library too.
 #
 # CARGO_TARGET_DIR is honoured. CARGO_FLAGS (for example --locked) go to the cargo commands that compile.
 # FLAGS go to the program that a target runs, as in: make up FLAGS="--nodes 5 --groups 4"
@@ -13,7 +12,7 @@ SHELL := /bin/bash
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
-FLOTILLA := $(TARGET)/release/flotilla
+FLOTILLA := $(TARGET)/debug/flotilla
 SOAK := $(TARGET)/soak/flotilla-sim
 CARGO_FLAGS ?=
 FLAGS ?=
@@ -24,8 +23,10 @@ FUZZ_SECONDS ?= 10
 SOAK_MINUTES ?= 480
 
 # Cargo chooses the features of dependencies by the selected packages. Every build in a profile therefore
-# selects the same packages, so that nothing is compiled twice.
+# selects the same packages, so that nothing is compiled twice. `--examples` builds nothing, but makes cargo
+# count the tests' dependencies too. PROGRAMS omits the simulator, and with it the injected bugs.
 WORKSPACE := --workspace $(CARGO_FLAGS)
+BUILD := cargo build $(WORKSPACE) --examples
 PROGRAMS := -p flotilla-cli -p flotilla-lab $(CARGO_FLAGS)
 
 # Runs the tests whose names match the filters that follow it. A test's module path selects its target
@@ -54,12 +55,12 @@ down: ## stop that cluster gracefully; its data is kept
 		echo "$(FLOTILLA) is not built; there is no cluster to stop"; fi
 
 build: bootstrap ## build the flotilla binary
-	@cargo build --release $(PROGRAMS) --bin flotilla
+	@$(BUILD) --bin flotilla
 
 lab: bootstrap ## build flotilla and flotilla-lab (bench, chaos, history check, report)
-	@cargo build --release $(PROGRAMS)
+	@$(BUILD) --bin flotilla --bin flotilla-lab
 
-dist: dist-tools lab ## build a tarball and a Debian package into target/dist; wiki/Deploy.md lists the tools
+dist: dist-tools bootstrap ## build a tarball and a Debian package into target/dist; wiki/Deploy.md lists the tools
 	@scripts/dist-build.sh $(TARGET) $(PROGRAMS)
 	@scripts/dist.sh $(TARGET)/dist/flotilla $(TARGET)/dist
 
@@ -142,13 +143,12 @@ audit: ## check the dependencies for security advisories; downloads the RustSec 
 fuzz: bootstrap ## run each fuzz target for FUZZ_SECONDS (10)
 	@scripts/fuzz.sh $(FUZZ_SECONDS)
 
-# Selecting the simulator's test builds its binary with the same features as `make test`.
 sim: bootstrap ## run the simulator for a minute, or with FLAGS="--seed N", "--minutes M"
-	@cargo build --workspace --test sim $(CARGO_FLAGS)
+	@$(BUILD) --bin flotilla-sim
 	@$(TARGET)/debug/flotilla-sim $(or $(FLAGS),--minutes 1)
 
 mutants: bootstrap ## inject each known bug and count the seeds needed to detect it (long)
-	@cargo build --workspace --test sim $(CARGO_FLAGS)
+	@$(BUILD) --bin flotilla-sim
 	@$(TARGET)/debug/flotilla-sim --mutants $(FLAGS)
 
 soak: bootstrap ## simulate mutants, the fault matrix, then seeds for SOAK_MINUTES (480)
@@ -160,7 +160,7 @@ soak: bootstrap ## simulate mutants, the fault matrix, then seeds for SOAK_MINUT
 chaos: lab ## inject faults into real processes, as root; FLAGS go to `flotilla-lab chaos`
 	@$(FLOTILLA)-lab chaos $(FLAGS)
 
-bench: lab ## run the benchmarks and draw their plots; see scripts/bench.sh
+bench: bootstrap ## run the benchmarks and draw their plots; see scripts/bench.sh
 	@scripts/dist-build.sh $(TARGET) $(PROGRAMS)
 	@scripts/bench.sh $(TARGET)/dist/flotilla
 

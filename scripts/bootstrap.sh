@@ -10,7 +10,8 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-readonly DISK_FREE_GB_MIN=6
+# What `make up` and `make test` write together: the build, RocksDB, and the files of running tests.
+readonly DISK_GB_MIN=8
 
 log() { echo "bootstrap: $*" >&2; }
 
@@ -54,14 +55,16 @@ check_libclang() {
 }
 
 check_disk() {
-    local dir=${CARGO_TARGET_DIR:-target} free_gb
-    # Only the first build takes much space.
-    if [ -d "$dir/release" ] || [ -d "$dir/debug" ]; then return; fi
+    local target=${CARGO_TARGET_DIR:-target} dir free_kb built_kb=0
+    local needed_kb=$((DISK_GB_MIN * 1024 * 1024))
+    dir=$target
     while [ ! -d "$dir" ]; do dir=$(dirname "$dir"); done
-    free_gb=$(($(df -Pk "$dir" | awk 'NR == 2 { print $4 }') / 1024 / 1024))
-    [ "$free_gb" -ge "$DISK_FREE_GB_MIN" ] ||
-        fail "$free_gb GB are free under $dir, but a first build needs $DISK_FREE_GB_MIN GB." \
-            "Free some space, or set CARGO_TARGET_DIR to a directory on another disk."
+    free_kb=$(df -Pk "$dir" | awk 'NR == 2 { print $4 }')
+    [ "$free_kb" -lt "$needed_kb" ] || return 0
+    [ ! -d "$target/debug" ] || built_kb=$(du -sk "$target/debug" | cut -f 1)
+    [ $((free_kb + built_kb)) -ge "$needed_kb" ] ||
+        fail "$((free_kb / 1024)) MB are free under $dir, but the build and the tests need" \
+            "$(((needed_kb - built_kb) / 1024)) MB. Free some space, or set CARGO_TARGET_DIR to a directory on another disk."
 }
 
 # A ROCKSDB_LIB_DIR in the environment names the directory of a librocksdb.a to use instead.

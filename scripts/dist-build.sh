@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds TARGET/dist/flotilla with profile-guided optimisation, for `make dist` and `make bench`. It compiles
-# an instrumented binary, trains it with the flotilla-lab of `make lab`, and compiles again with the profile.
+# an instrumented binary, trains it with an optimised flotilla-lab, and compiles again with the profile.
 #
 #   scripts/dist-build.sh TARGET [CARGO_FLAGS...]
 #   scripts/dist-build.sh --check     only finds or installs llvm-profdata
@@ -21,6 +21,8 @@ shift
 COMMIT=${FLOTILLA_COMMIT:-$([ ! -e .git ] || git describe --always --abbrev=9 --exclude='*' --dirty=.dirty)}
 readonly TARGET HOST PROFDATA COMMIT CARGO_FLAGS=("$@")
 readonly BUILT=$TARGET/$HOST/dist/flotilla LAB=$TARGET/release/flotilla-lab PGO=$TARGET/pgo
+
+cargo build --release --bin flotilla-lab --target-dir "$TARGET" "${CARGO_FLAGS[@]}"
 
 ROCKSDB_LIB_DIR=${ROCKSDB_LIB_DIR:-$(scripts/rocksdb.sh 2)}
 export ROCKSDB_LIB_DIR
@@ -57,4 +59,8 @@ if ! cmp -s "$BUILT" "$PGO/trained"; then
 fi
 
 FLOTILLA_COMMIT=$COMMIT build "-Cprofile-use=$(echo "$PGO"/*.profdata)"
+if grep -qF 7mutants8INJECTED "$BUILT"; then
+    echo "dist: $BUILT contains the simulator's injected bugs; do not select flotilla-sim or --workspace" >&2
+    exit 1
+fi
 install -C -D -t "$TARGET/dist" "$BUILT" "$LAB"

@@ -33,8 +33,7 @@ jobs:
           && '[".ci/run"]'
           || '["make deps test-long", "make mutants", "make fuzz", "make audit", "make sim FLAGS=--minutes=60"]') }}
     env:
-      CARGO_INCREMENTAL: "0"
-      CARGO_FLAGS: --locked
+      CARGO_FLAGS: --locked --config .ci/debug-assertions.toml
       FLOTILLA_CACHE: /var/cache/flotilla
     steps:
       - uses: actions/checkout@v4
