@@ -277,7 +277,7 @@ impl Gateway {
         let wait = deadline.saturating_duration_since(Instant::now()) / 2;
         let acquire = async {
             let mut permit = pool.acquire(call.caller.account(), bytes).await;
-            // Users take turns to wait, but may have any number of writes in progress.
+            // A user needs a place only to wait, and may have any number of writes in progress.
             permit.release_place();
             permit
         };

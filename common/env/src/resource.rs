@@ -146,6 +146,9 @@ impl Resource {
 
     /// Returns the amount that is counted for `account`.
     pub fn held_by(&self, account: Account) -> usize {
+        if account == UNMETERED {
+            return 0;
+        }
         self.0.users.lock().ledger.get(&account).map_or(0, |held| *held as usize)
     }
 

@@ -261,6 +261,7 @@ impl Executor {
         let result = match timeout(SLOW_SCRIPT, &mut thread).await {
             Ok(result) => result,
             Err(_) => {
+                // This resource only reports slow scripts. `script_threads` limits all of them.
                 let _reported = with_script.map(|batch| {
                     let account = batch.call.caller.account();
                     batch.call.quota.resource(ResourceKind::ScriptThreads).force_acquire(account, 1)

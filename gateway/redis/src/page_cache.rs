@@ -19,7 +19,7 @@ use super::overlay::Hint;
 use super::tree::Page;
 
 /// The memory of an entry besides its page.
-const ENTRY_BYTES: usize = 192;
+const ENTRY_BYTES: usize = 240;
 /// A page is cached only if this many of its size would fit.
 const PAGES_MIN: usize = 16;
 

@@ -8,6 +8,8 @@
 //! | Conflicts go on | Halve the batches, which may succeed apart. |
 //! | The keys of a single batch expire | Pause their clocks, which also delays their readers. |
 //! | A script needs other keys as time passes | Run it on a [`Forecast`](super::forecast::Forecast). |
+//!
+//! The *lead* of a forecast is how far it looks ahead.
 
 use std::time::Duration;
 

@@ -64,6 +64,7 @@ pub async fn bind(
 pub(crate) struct Simulated;
 
 /// A listener on a simulated network. It knows no connections, so each request gets a quota of its own.
+/// The node's limits on watches and relayed calls therefore do not apply to it.
 struct SimulatedListener(Box<dyn Listener>);
 
 #[tonic::async_trait]

@@ -259,8 +259,21 @@ fn resource_of(kind: ResourceKind, budget: &MemoryBudget) -> Resource {
         ResourceKind::Watches => NODE_WATCHES_MAX,
         ResourceKind::RelayedCalls => RELAYED_CALLS_MAX,
         ResourceKind::ScriptThreads => SCRIPT_THREADS,
-        // The others are pools, or their owners enforce their capacities and name them in each charge.
-        _ => 0,
+        // Their owners enforce their capacities, and name them in each charge.
+        ResourceKind::GrpcConnections
+        | ResourceKind::HttpConnections
+        | ResourceKind::RedisConnections
+        | ResourceKind::GrpcCalls => 0,
+        // These are pools of the budget, or tables that the shards count.
+        ResourceKind::ConnectionBytes
+        | ResourceKind::PollBytes
+        | ResourceKind::WriteBytes
+        | ResourceKind::TransactionBytes
+        | ResourceKind::LockWaiterBytes
+        | ResourceKind::ThawWaiterBytes
+        | ResourceKind::Sessions
+        | ResourceKind::IdempotencyBytes
+        | ResourceKind::PreparedTransactions => 0,
     };
     let pool = Share::ALL.into_iter().map(|share| budget.pool(share)).find(|pool| pool.kind() == Some(kind));
     pool.cloned().unwrap_or_else(|| Resource::counted_as(kind, capacity))

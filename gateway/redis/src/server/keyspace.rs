@@ -38,8 +38,8 @@ pub(super) const EXAMINED_KEYS_MAX: usize = 1_000_000;
 pub(crate) const RETURNED_KEYS_MAX: usize = 100_000;
 /// The total length of the keys at which `KEYS` fails and `SCAN` ends its reply.
 pub(crate) const RETURNED_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The number of stored keys up to which `DBSIZE` leaves out those that have expired.
-const COUNTED_KEYS_MAX: u64 = 10_000;
+/// The number of live keys up to which `DBSIZE` leaves out those that have expired.
+const COUNTED_KEYS_MAX: usize = 10_000;
 /// The difference between clocks up to which keys with one deadline are listed together.
 pub(crate) const SKEW_MS_MAX: u64 = 10_000;
 /// How often a flush deletes all keys in steps, until those that are left fit into one transaction.
@@ -292,21 +292,30 @@ pub(super) async fn count_databases(
 /// No writer waits, so it is not of one instant.
 async fn count_keys(gateway: &Gateway, call: &Call, database: u8) -> Result<Value, Error> {
     let prefixes = readable_prefixes(&call.caller, database, b"")?;
-    if prefixes == [database_prefix(database)] {
-        let stored = gateway.key_counts(call).await?[usize::from(database)];
-        // Statistics include expired keys until they are removed. In a small database a client would notice
-        // that, because Redis removes a key as soon as a read or a flush meets it.
-        if stored.expiring == 0 || stored.keys > COUNTED_KEYS_MAX {
-            return Ok(number(stored.keys));
-        }
+    if prefixes != [database_prefix(database)] {
+        let count = count_by_scan(gateway, call, prefixes, EXAMINED_KEYS_MAX).await?;
+        let too_many =
+            format!("ERR this user may read more than {EXAMINED_KEYS_MAX} keys: count them with SCAN");
+        return Ok(count.map_or_else(|| Value::error(too_many), number));
     }
+    let KeyCount { keys, expiring } = gateway.key_counts(call).await?[usize::from(database)];
+    // Statistics include expired keys until they are removed. If few others remain, a client would notice
+    // that, because Redis removes a key as soon as a read or a flush meets it.
+    if expiring == 0 || keys.saturating_sub(expiring) > COUNTED_KEYS_MAX as u64 {
+        return Ok(number(keys));
+    }
+    Ok(number(count_by_scan(gateway, call, prefixes, COUNTED_KEYS_MAX).await?.unwrap_or(keys)))
+}
+
+/// Returns the number of live keys with `prefixes`, unless there are more than `limit`.
+async fn count_by_scan(
+    gateway: &Gateway,
+    call: &Call,
+    prefixes: Vec<Bytes>,
+    limit: usize,
+) -> Result<Option<u64>, Error> {
     let mut reader = gateway.key_set_reader(call, prefixes).await?;
-    Ok(match reader.visit_keys(EXAMINED_KEYS_MAX, |_, _| ControlFlow::Continue(())).await? {
-        Some(count) => number(count as u64),
-        None => Value::error(format!(
-            "ERR this user may read more than {EXAMINED_KEYS_MAX} keys: count them with SCAN"
-        )),
-    })
+    Ok(reader.visit_keys(limit, |_, _| ControlFlow::Continue(())).await?.map(|count| count as u64))
 }
 
 fn flush<'a>(

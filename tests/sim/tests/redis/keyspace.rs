@@ -124,7 +124,9 @@ async fn run_round(world: &Arc<World>, client: &Client, round: u32) {
                 let names = keys.iter().filter(|key| key.ends_with(&format!(":{chain}")));
                 assert_eq!(names.count(), 1, "round {round}: {keys:?}");
             }
-            assert!(connection.size().await >= FILLERS, "round {round}");
+            // Each shard is read at one instant, at which it has at most one name of a chain.
+            let counts = FILLERS..=FILLERS + CHAINS * world.shards() as usize;
+            assert!(counts.contains(&connection.size().await), "round {round}");
             reads.set(reads.get() + 1);
         }
         assert_eq!(connection.run("FLUSHDB").await, "+OK", "round {round}");
@@ -480,19 +482,22 @@ fn info_and_dbsize_count_an_acknowledged_transaction_that_a_participant_has_yet_
 
 #[test]
 fn dbsize_counts_a_collection_once_and_omits_expired_keys() {
+    // More than `DBSIZE` would scan if they were alive.
+    const KEYS: usize = 15_000;
     scripted::with_cluster(scripted::plan(3, 6, vec![(1, vec![1, 2, 3])]), async |world, client| {
         let mut connection = Connection::open(&world, 1).await;
         let elements = format!(" {}", "v".repeat(100)).repeat(500);
         assert_eq!(connection.run(&format!("RPUSH list{elements}")).await, ":500");
         assert_eq!(connection.size().await, 1);
-        let ttl = Duration::from_secs(1);
-        let puts = (0..FILLERS).fold(Ops::new(), |ops, n| ops.put_with_ttl(format!("m{n}"), "v", ttl));
+        let deadline_ms = world.host(1).clock.now_ms() + 5000;
+        let puts = (0..KEYS).fold(Ops::new(), |ops, n| ops.put_until(format!("m{n}"), "v", deadline_ms));
         client.txn(puts).await.expect("the writes");
-        assert_eq!(connection.size().await, 1 + FILLERS);
+        assert_eq!(connection.size().await, 1 + KEYS);
         // The shards need longer to remove that many keys.
         while connection.run("EXISTS m0").await == ":1" {
             sleep(Duration::from_millis(10)).await;
         }
+        assert_eq!(connection.size().await, 1);
         assert_eq!(connection.run("FLUSHDB").await, "+OK");
         assert_eq!(connection.size().await, 0);
     });
