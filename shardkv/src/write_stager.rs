@@ -201,7 +201,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     /// Returns whether all comparisons of `txn` hold. It must be called before any operation runs.
     pub(crate) fn all_hold(&mut self, txn: &Txn) -> Result<bool, EngineError> {
         let batch = self.batch;
-        if batch.state.is_stale(txn) {
+        if batch.state.is_txn_too_old(txn) {
             return Ok(txn.compares.is_empty());
         }
         for compare in &txn.compares {

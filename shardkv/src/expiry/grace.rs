@@ -129,7 +129,7 @@ impl ShardState {
 
     /// Returns whether the comparisons of `txn` must fail, because it computed its expiry times before a
     /// freeze and has waited too long.
-    pub(crate) fn is_stale(&self, txn: &Txn) -> bool {
+    pub(crate) fn is_txn_too_old(&self, txn: &Txn) -> bool {
         self.grace_until_ms() != 0 && (1..self.unix_time_ms()).contains(&txn.stale_after_ms)
     }
 

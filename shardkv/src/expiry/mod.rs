@@ -77,7 +77,11 @@
 //! - The thaw begins a *grace period*, a short hold on all keys of a shard, in which the renewals that have
 //!   waited still find their keys ([`grace`]). So does the end of a fence.
 //! - A lock's owner must know before its deadline that it still has the lock, and cannot wait for the thaw.
-//!   A frozen group therefore acknowledges a keep-alive at once, and applies it at the thaw ([`deferred`]).
+//!   Within limits, a frozen group therefore acknowledges a keep-alive at once, and applies it at the thaw
+//!   ([`deferred`]).
+//!
+//! A transaction that has waited for the thaw may carry expiry times that are nearly over. If it is past its
+//! `stale_after_ms`, its comparisons fail during the grace period, so that its sender computes new ones.
 //!
 //! # Where these rules apply
 //!
@@ -85,7 +89,8 @@
 //! |-------------------------------|-----------------------------------------------------------------------|
 //! | a write or `Prepare` begins   | `release_holds`, `advance_time`                                       |
 //! | an operation uses a key       | `time_of` for the stored row, `new_deadline` for the new one          |
-//! | a get or a scan finds a row   | `visibility`                                                          |
+//! | a get or a scan finds a row   | `visibility`; if the key is due, the leader's `Tick` calls `tick`     |
+//! | a read-only transaction runs  | `read_only_batch`, then `visibility_in_txn` for each row              |
 //! | a transaction has run         | `deadlines_of` for each key, then `Deadlines::refusal`                |
 //! | a write replaces an old row   | `record_expiry`, if that row had expired                              |
 //! | a freeze or a fence begins    | `stop_time`                                                           |

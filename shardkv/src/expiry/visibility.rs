@@ -64,7 +64,7 @@ impl ShardKv {
     }
 
     /// Judges the `row` of `key` for a transaction that has run on a [`Self::read_only_batch`].
-    pub(crate) fn visibility_in(
+    pub(crate) fn visibility_in_txn(
         &self,
         batch: &ShardWriteBatch<'_, '_>,
         key: &[u8],

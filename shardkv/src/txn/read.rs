@@ -87,13 +87,13 @@ impl ShardKv {
         for reply in [&mut evaluation.then_reply, &mut evaluation.else_reply] {
             *reply = self.served_reply(batch.shard, std::mem::take(reply));
         }
-        let unchanged = self.second_round(batch, &mut stager, part)?;
+        let unchanged = self.compares_for_second_round(batch, &mut stager, part)?;
         Ok(unchanged.map(|unchanged| ReadVote { evaluation, unchanged, shard: batch.shard.get() }))
     }
 
     /// Returns the comparisons with which the second round checks that nothing in `part` has changed. If a
     /// key is due, it returns what must happen first.
-    fn second_round(
+    fn compares_for_second_round(
         &self,
         batch: &ShardWriteBatch<'_, '_>,
         stager: &mut WriteStager<'_, '_, '_>,
@@ -104,7 +104,7 @@ impl ShardKv {
         for key in part.keys().collect::<BTreeSet<_>>() {
             let condition = match stager.stored_row(key, Detail::Header)? {
                 None => Condition::AbsentSince(state.counter),
-                Some(row) => match self.visibility_in(batch, key, row) {
+                Some(row) => match self.visibility_in_txn(batch, key, row) {
                     Visibility::Live { .. } => {
                         let expires_at_ms = row.expires_at_ms.saturating_sub(state.clock.offset_ms);
                         Condition::unchanged(row.version, expires_at_ms)

@@ -148,9 +148,12 @@ pub(super) async fn read(
         let result =
             super::quota::read_local(&handler.quota, &handler.context.env.spawner, group, query(now_ms))
                 .await?;
-        if !matches!(result, QueryResult::NeedsTick(_) | QueryResult::Held { .. }) {
-            return Ok(result);
+        match result {
+            QueryResult::NeedsTick(shards) => Box::pin(due.tick(group, shards, now_ms)).await?,
+            QueryResult::Held { key, holder } => {
+                Box::pin(due.end_hold(reservations, group, contender, &key, holder)).await?;
+            }
+            result => return Ok(result),
         }
-        Box::pin(due.expire(reservations, group, contender, now_ms, result)).await?;
     }
 }

@@ -122,7 +122,8 @@ impl CommandHandler {
         }
     }
 
-    /// Counts an applied write towards the load and the expiry rate of its shards.
+    /// Reports an applied write to the test hooks and the log, and counts it towards the load and the expiry
+    /// rate of its shards.
     fn record_applied(&self, routed: &RoutedCommand, reply: &Reply, now_ms: u64) {
         self.hooks.on_applied(routed, reply);
         if reply.code() == Code::ReadOnly {

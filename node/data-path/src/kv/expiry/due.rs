@@ -1,6 +1,7 @@
 //! Lets the keys expire that a read has found due, so that every later read sees their expiry too.
 
-use flotilla_proto::kv_v1::{Code, Command, Contender, QueryResult, Reply, command};
+use bytes::Bytes;
+use flotilla_proto::kv_v1::{Code, Command, Contender, Reply, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::ShardId;
@@ -18,38 +19,43 @@ pub(in crate::kv) struct DueKeys {
 }
 
 impl DueKeys {
-    /// Commits the commands after which the read at the time `now_ms` no longer has this `result`.
-    ///
-    /// For `NeedsTick`, one `Tick` for each shard is enough, because a shard's time never goes back. For
-    /// `Held`, a `contender` waits for the holder, and the read then ends the hold.
-    pub async fn expire(
+    /// Advances `shards` to the read's time `now_ms`. Once is enough, because their times never go back.
+    pub async fn tick(
+        &mut self,
+        group: &Group<ShardKv>,
+        shards: Vec<ShardId>,
+        now_ms: u64,
+    ) -> Result<(), Reply> {
+        let tick = |shard: ShardId| Command {
+            kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })),
+        };
+        let commands: Vec<Command> = shards.into_iter().map(tick).collect();
+        self.commit(group, commands).await
+    }
+
+    /// Ends the holds of `holder`, who holds `key`. A `contender` first waits for that holder.
+    pub async fn end_hold(
         &mut self,
         reservations: &Reservations,
         group: &Group<ShardKv>,
         contender: Option<Contender>,
-        now_ms: u64,
-        result: QueryResult,
+        key: &Bytes,
+        holder: u64,
     ) -> Result<(), Reply> {
         let gid = group.id().gid;
-        let tick = |shard: ShardId| Command {
-            kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })),
-        };
-        let commands: Vec<Command> = match result {
-            QueryResult::NeedsTick(shards) => shards.into_iter().map(tick).collect(),
-            QueryResult::Held { key, holder } => {
-                if let Some(contender) = contender {
-                    // The waits for several holds share one limit.
-                    let held_for = self.held_since.get_or_insert_with(Instant::now).elapsed();
-                    let held_ms = u32::try_from(held_for.as_millis()).unwrap_or(u32::MAX);
-                    let contender =
-                        Contender { age_ms: contender.age_ms.saturating_add(held_ms), ..contender };
-                    let waited = reservations.wait_to_expire(gid, &contender, &key).await;
-                    waited.map_err(|refusal| Reply { gid: gid.get(), ..hide_key_locked(refusal) })?;
-                }
-                vec![end_holds(holder)]
-            }
-            _ => unreachable!("the read has found no key due"),
-        };
+        if let Some(contender) = contender {
+            // The waits for several holds share one limit.
+            let held_for = self.held_since.get_or_insert_with(Instant::now).elapsed();
+            let held_ms = u32::try_from(held_for.as_millis()).unwrap_or(u32::MAX);
+            let contender = Contender { age_ms: contender.age_ms.saturating_add(held_ms), ..contender };
+            let waited = reservations.wait_to_expire(gid, &contender, key).await;
+            waited.map_err(|refusal| Reply { gid: gid.get(), ..hide_key_locked(refusal) })?;
+        }
+        self.commit(group, vec![end_holds(holder)]).await
+    }
+
+    async fn commit(&mut self, group: &Group<ShardKv>, commands: Vec<Command>) -> Result<(), Reply> {
+        let gid = group.id().gid;
         // Commands that had no effect must not fill the log.
         if commands == self.committed {
             let message = "the expiry of a key could not be committed: retry";
