@@ -13,7 +13,7 @@ use crate::raft_types::{LogId, Vote};
 /// `Err` describes the violation.
 type InvariantResult = Result<(), String>;
 
-/// Turns a violation into an error. It is also a debug assertion, so that no test can overlook it.
+/// Turns a violation into an error. It is also a debug assertion, so that CI cannot overlook it.
 #[track_caller]
 pub(crate) fn enforce(replica: ReplicaId, check: InvariantResult) -> io::Result<()> {
     debug_assert_eq!(check, Ok(()), "replica {replica} violates a Raft invariant");

@@ -1,7 +1,7 @@
-//! The legal changes of a shard's state and of the group's row, asserted whenever apply stores one.
+//! The legal changes of a shard's state and of the group's row, checked whenever apply stores one.
 //!
-//! Apply refuses every command that would violate one, so a violation is a bug. Every build asserts them,
-//! because it is better to stop than to store a state that may lose data.
+//! Apply refuses every command that would violate one, so a violation is a bug. In every build, `apply` then
+//! fails, which stops the replica before it stores the change. The node's other groups keep serving.
 
 use flotilla_types::mutants::{self, Mutant};
 
@@ -105,6 +105,21 @@ mod tests {
 
     fn sealed_phase() -> Option<Phase> {
         Some(Phase::BePulling(BePulling { sealed: true, ..BePulling::default() }))
+    }
+
+    #[test]
+    fn violation_makes_apply_fail() {
+        use flotilla_types::{ConfigNum, Engine, GroupId, IndexedWriteBatch, MemEngine, StateMachine};
+
+        let engine = MemEngine::default();
+        let snapshot = engine.snapshot();
+        let options = crate::Options::new(GroupId(1), ConfigNum(1), 4);
+        let mut kv = crate::ShardKv::open(&options, &*snapshot).unwrap();
+        let mut rows = IndexedWriteBatch::new(&*snapshot);
+        assert!(kv.apply(&mut rows, crate::api::Command::default()).is_ok());
+        kv.store_group(&mut rows, GroupRow { config: 7, ..GroupRow::default() });
+        let error = kv.apply(&mut rows, crate::api::Command::default()).unwrap_err();
+        assert!(error.to_string().contains("must advance by at most one"), "{error}");
     }
 
     #[test]

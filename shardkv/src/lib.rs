@@ -151,7 +151,7 @@
 //! - A shard with a change feed has an event for every version after the feed's `compacted`.
 //! - Reopening the stored rows yields a state machine equal to the one that wrote them.
 //!
-//! Assertions check every change of a shard's state (see the `invariants` module).
+//! `apply` checks every change of a shard's state (see the `invariants` module).
 //!
 //! # Limits
 //!

@@ -56,6 +56,8 @@ pub struct ShardKv {
     pub(crate) open_txns: Arc<BTreeMap<ShardId, Arc<OpenTxns>>>,
     /// The shards whose state row must be written at the end of the current apply batch.
     dirty_shards: BTreeSet<ShardId>,
+    /// The first invariant that the current command has violated; see [`crate::invariants`].
+    pub(crate) violation: Option<String>,
 }
 
 impl ShardKv {
@@ -115,7 +117,7 @@ impl ShardKv {
         shard: ShardId,
         state: ShardState,
     ) {
-        self.assert_legal_change(shard, &state);
+        self.check_change(shard, &state);
         self.overwrite_shard(rows, shard, state);
     }
 
@@ -133,15 +135,18 @@ impl ShardKv {
     /// Replaces a shard's state in memory after a client write. The row is written only once, at the end of
     /// the apply batch, which usually has many writes to the same shard.
     pub(crate) fn store_shard_deferred(&mut self, shard: ShardId, state: ShardState) {
-        assert!(self.state(shard).is_serving(), "a write was applied to shard {shard}, which does not serve");
-        self.assert_legal_change(shard, &state);
+        if !self.state(shard).is_serving() {
+            self.violation.get_or_insert_with(|| format!("shard {shard} was written to, but does not serve"));
+        }
+        self.check_change(shard, &state);
         self.dirty_shards.insert(shard);
         self.cache_state(shard, state);
     }
 
-    fn assert_legal_change(&self, shard: ShardId, new: &ShardState) {
-        let old = self.state(shard);
-        assert_eq!(shard_violation(old, new, &self.group), None, "shard {shard}: {old:?} -> {new:?}");
+    fn check_change(&mut self, shard: ShardId, new: &ShardState) {
+        if let Some(violation) = shard_violation(self.state(shard), new, &self.group) {
+            self.violation.get_or_insert_with(|| format!("in shard {shard}, {violation}"));
+        }
     }
 
     fn cache_state(&mut self, shard: ShardId, state: ShardState) {
@@ -155,69 +160,19 @@ impl ShardKv {
 
     /// Replaces the group-wide state, in memory and in its row.
     pub(crate) fn store_group(&mut self, rows: &mut IndexedWriteBatch<'_>, group: GroupRow) {
-        assert_eq!(group_violation(&self.group, &group), None, "{:?} -> {group:?}", self.group);
+        if let Some(violation) = group_violation(&self.group, &group) {
+            self.violation.get_or_insert_with(|| violation.to_owned());
+        }
         rows.put(RowKey::Group.encode(), group.to_bytes());
         self.group = group;
     }
 
-    /// Returns the state of a new group, at the config before its `Join`.
-    fn initial(options: &Options) -> Self {
-        let base = options.incarnation.previous();
-        let mut configs = BTreeMap::new();
-        if base == ConfigNum(0) {
-            // Config 0 need not be fetched: all its shards are unassigned.
-            let unassigned = vec![GroupId::UNASSIGNED.get(); options.shards as usize];
-            configs
-                .insert(base, Arc::new(ShardConfig { num: 0, shards: unassigned, cluster_version: FIRST }));
-        }
-        Self {
-            options: *options,
-            group: GroupRow { config: base.get(), reported: base.get(), ..GroupRow::default() },
-            configs: Arc::new(configs),
-            shards: ShardTable::new(options.shards),
-            moving: Arc::default(),
-            expiring: Arc::default(),
-            pending_source_gcs: Arc::default(),
-            freezes: Arc::default(),
-            open_txns: Arc::default(),
-            dirty_shards: BTreeSet::new(),
-        }
-    }
-}
-
-impl StateMachine for ShardKv {
-    type Options = Options;
-    type Command = Command;
-    type Response = Response;
-    type Query = Query;
-    type QueryResult = QueryResult;
-    type Action = Action;
-    type Outcome = Outcome;
-
-    fn open(options: &Options, rows: &dyn Reader) -> Result<Self, EngineError> {
-        let mut kv = Self::initial(options);
-        let Some(group) = rows.get(&RowKey::Group.encode())? else { return Ok(kv) };
-        kv.group = decode_strict(group)?;
-        kv.configs = Arc::new(open_configs(rows)?);
-        // Later rows of a newer version could look corrupt.
-        check_known(kv.cluster_version(), options.cluster_version_max)?;
-        kv.pending_source_gcs = Arc::new(open_pending_source_gcs(rows)?);
-        kv.freezes = Arc::new(open_freezes(rows)?);
-        for row in rows.scan(&RowKey::SHARDS, &prefix_end(&RowKey::SHARDS)) {
-            let (key, value) = row?;
-            let Some(RowKey::Shard { shard }) = RowKey::decode(&key) else {
-                return Err(unexpected_key(&key));
-            };
-            if shard.get() >= options.shards {
-                return Err(unexpected_key(&key));
-            }
-            kv.cache_state(shard, decode_strict(value)?);
-            kv.load_txns(rows, shard)?;
-        }
-        Ok(kv)
-    }
-
-    fn apply(&mut self, rows: &mut IndexedWriteBatch<'_>, command: Command) -> Result<Response, EngineError> {
+    /// Passes a command to the module that applies it.
+    fn dispatch(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        command: Command,
+    ) -> Result<Response, EngineError> {
         let refusal = |kind| {
             let refusal = self.refuse_if_frozen(kind).or_else(|| self.refuse_if_restoring(kind));
             refusal.or_else(|| self.refuse_if_recovering(kind))
@@ -262,6 +217,75 @@ impl StateMachine for ShardKv {
             Some(Kind::AbandonRestore(abandon)) => self.abandon_restore(rows, abandon)?,
         };
         Ok(reply.into())
+    }
+
+    /// Returns the state of a new group, at the config before its `Join`.
+    fn initial(options: &Options) -> Self {
+        let base = options.incarnation.previous();
+        let mut configs = BTreeMap::new();
+        if base == ConfigNum(0) {
+            // Config 0 need not be fetched: all its shards are unassigned.
+            let unassigned = vec![GroupId::UNASSIGNED.get(); options.shards as usize];
+            configs
+                .insert(base, Arc::new(ShardConfig { num: 0, shards: unassigned, cluster_version: FIRST }));
+        }
+        Self {
+            options: *options,
+            group: GroupRow { config: base.get(), reported: base.get(), ..GroupRow::default() },
+            configs: Arc::new(configs),
+            shards: ShardTable::new(options.shards),
+            moving: Arc::default(),
+            expiring: Arc::default(),
+            pending_source_gcs: Arc::default(),
+            freezes: Arc::default(),
+            open_txns: Arc::default(),
+            dirty_shards: BTreeSet::new(),
+            violation: None,
+        }
+    }
+}
+
+impl StateMachine for ShardKv {
+    type Options = Options;
+    type Command = Command;
+    type Response = Response;
+    type Query = Query;
+    type QueryResult = QueryResult;
+    type Action = Action;
+    type Outcome = Outcome;
+
+    fn open(options: &Options, rows: &dyn Reader) -> Result<Self, EngineError> {
+        let mut kv = Self::initial(options);
+        let Some(group) = rows.get(&RowKey::Group.encode())? else { return Ok(kv) };
+        kv.group = decode_strict(group)?;
+        kv.configs = Arc::new(open_configs(rows)?);
+        // Later rows of a newer version could look corrupt.
+        check_known(kv.cluster_version(), options.cluster_version_max)?;
+        kv.pending_source_gcs = Arc::new(open_pending_source_gcs(rows)?);
+        kv.freezes = Arc::new(open_freezes(rows)?);
+        for row in rows.scan(&RowKey::SHARDS, &prefix_end(&RowKey::SHARDS)) {
+            let (key, value) = row?;
+            let Some(RowKey::Shard { shard }) = RowKey::decode(&key) else {
+                return Err(unexpected_key(&key));
+            };
+            if shard.get() >= options.shards {
+                return Err(unexpected_key(&key));
+            }
+            kv.cache_state(shard, decode_strict(value)?);
+            kv.load_txns(rows, shard)?;
+        }
+        Ok(kv)
+    }
+
+    fn apply(&mut self, rows: &mut IndexedWriteBatch<'_>, command: Command) -> Result<Response, EngineError> {
+        let response = self.dispatch(rows, command)?;
+        match self.violation.take() {
+            None => Ok(response),
+            Some(violation) => Err(EngineError::corrupt(format!(
+                "group {} violates an invariant, which is a bug in Flotilla: {violation}",
+                self.gid()
+            ))),
+        }
     }
 
     fn cluster_version(&self) -> u32 {

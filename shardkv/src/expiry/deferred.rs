@@ -150,8 +150,11 @@ impl ShardKv {
             batch.has_timestamp = true;
             let mut stager = WriteStager::new(&batch);
             let reply = stager.run(&Kind::KeepAlive(keep_alive))?;
-            debug_assert_eq!(reply.code(), Code::Ok, "a key of shard {shard} changed during the freeze");
             stager.finish().commit(&mut batch)?;
+            if reply.code() != Code::Ok {
+                self.violation
+                    .get_or_insert_with(|| format!("a key of shard {shard} changed during the freeze"));
+            }
             self.store_shard_deferred(shard, batch.state);
         }
         rows.delete(RowKey::DeferralLedger.encode());
