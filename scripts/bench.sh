@@ -117,13 +117,8 @@ for seconds in "$RUN_SECONDS" "${BENCH_LARGE_SECONDS:-600}"; do
     ((seconds >= RUN_SECONDS_MIN)) ||
         refuse_to_publish "runs of $seconds s are too short: measure for at least $RUN_SECONDS_MIN s"
 done
-for program in "$FLOTILLA" "$FLOTILLA-lab"; do
-    # Only the build of `make up` and `make test` has this symbol (common/types/src/mutants.rs).
-    if grep -qF 7mutants8INJECTED "$program"; then
-        refuse_to_publish "$program is a development build: run make bench"
-    fi
-done
-PROFILE=$(basename "$(dirname "$FLOTILLA")")
+PROFILE=$(basename "$(dirname "$(realpath "$FLOTILLA")")")
+[ "$PROFILE" != debug ] || refuse_to_publish "$FLOTILLA is a development build: run make bench"
 mkdir -p "$PARENT" "$RESULTS"
 case $(stat -f -c %T "$PARENT") in
     tmpfs | ramfs)

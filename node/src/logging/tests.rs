@@ -152,6 +152,6 @@ fn recent_lines_and_events_are_bounded_and_keep_the_newest() {
 
 #[test]
 fn misspelt_target_is_unknown() {
-    let filter = "info,flotila_node=debug,flotilla_node::kv=debug,openraft=info";
+    let filter = "info,flotila_node=debug,flotilla_node_data::kv=debug,openraft=info";
     assert_eq!(Filter::unknown_targets(filter).collect::<Vec<_>>(), ["flotila_node"]);
 }

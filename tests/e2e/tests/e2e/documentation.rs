@@ -5,8 +5,7 @@
 //! any number of lines if it is alone on its line. Runs of spaces are equivalent, because column widths vary.
 //!
 //! All commands of a page run in one shell, in an empty directory. `make` runs the real Makefile, but with
-//! the binary under test, and on free ports, to which `curl` and `redis-cli`
-//! are redirected.
+//! the binary under test, and on free ports, to which `curl` and `redis-cli` are redirected.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};

@@ -102,7 +102,7 @@ fn script_refuses_to_publish_short_runs_and_development_builds() {
         assert_eq!(output.status.code(), Some(1));
     };
     assert_refuses("9", "at least 10 s");
-    if flotilla_types::mutants::ARE_COMPILED {
+    if crate::LAB.ends_with("/debug/flotilla-lab") {
         assert_refuses("10", "is a development build: run make bench");
     }
 }
