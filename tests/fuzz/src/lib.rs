@@ -3,7 +3,8 @@
 //!
 //! This crate's tests replay `corpus/` through the targets. The libFuzzer entry point that searches for new
 //! inputs (`make fuzz`) is in `examples/`. The corpus has well-formed messages and commands that a fuzzer
-//! would be unlikely to find by chance, and the inputs that have found bugs.
+//! would be unlikely to find by chance, and the inputs that have found bugs. Nothing regenerates them, so a
+//! target must keep reading its input in the same way.
 //!
 //! | target | input |
 //! |---|---|

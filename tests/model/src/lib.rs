@@ -1,5 +1,5 @@
-//! Explores every interleaving of two protocols within small bounds. Both searches run the real state
-//! machines, and model only what surrounds them. `wiki/Testing.md` summarises the properties and bounds.
+//! Explores every interleaving of two protocols within small bounds. The searches run the real `shardkv` and
+//! the real migration job, and model the rest by hand. `wiki/Testing.md` has the properties and bounds.
 //!
 //! - [`search`] visits every reachable state of a model and checks its properties.
 //! - [`moves`] moves a shard between groups of `shardkv` while clients write to it.

@@ -8,7 +8,7 @@ use crate::check::Verdicts;
 /// The prefix of the counters that tell how often a check ran.
 pub const CHECKED_PREFIX: &str = "checked_";
 
-/// The checks that run on every view, by their name in [`Violation::check`].
+/// The checks that run on every view, by their name in [`crate::history::Violation::check`].
 const VIEW_CHECKS: [&str; 8] = [
     "single-owner",
     "config-order",

@@ -2,7 +2,7 @@
 //!
 //! None of the requests harms a cluster in which group 1 is `Live`. Those that would change the cluster refer
 //! to groups, nodes, jobs and files that do not exist, and Raft messages carry the id of another cluster. A
-//! new field needs an entry in [`fixed_values`] only if a random value would be harmful, or would get every
+//! new field needs an entry in `fixed_values` only if a random value would be harmful, or would get every
 //! request refused before it reaches the code that handles it.
 
 use std::collections::BTreeMap;
@@ -221,6 +221,8 @@ impl Schema {
                 let value = self.enums[field.type_name()].value.choose(rng).expect("an enum has a value");
                 Value::Number(value.number() as u64)
             }
+            // The controller would answer a repeated id as a retry.
+            _ if field.name() == "request_id" => Value::Number(rng.random()),
             // A long wait or lease would stall the attack or the well-behaved client.
             _ if field.name().ends_with("_ms") => Value::Number(9),
             _ => Value::Number([UNUSED_ID, u64::MAX, rng.random()][rng.random_range(0..3)]),

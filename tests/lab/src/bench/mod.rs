@@ -38,6 +38,10 @@
 //!
 //! This module does not start servers; `scripts/bench.sh` does. It measures no throughput of
 //! deletes. Resource usage comes from `/proc`, so it is available only for servers on the same Linux host.
+//!
+//! Each operation on a watched key takes about 40 bytes of memory until its run ends. If very many clients
+//! share a key, the search for a linearization may stop undecided and miss a stale read. The reads that it
+//! has not decided do not count as checks.
 
 pub mod cli;
 mod compare;

@@ -3,7 +3,7 @@
 //!
 //! Every n-th key is *watched*: its operations are recorded, and it is read once more after the run.
 //! `flotilla-checker` then checks that its puts and gets are linearizable, or that each of its appends was
-//! applied exactly once. The record takes about 40 bytes per operation until the run ends.
+//! applied exactly once.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Display;
@@ -158,19 +158,29 @@ impl Verifier {
             Access::Read(Some(DecodedValue::Valid(tag))) => index_of_write.get(&tag).copied(),
             _ => None,
         };
-        // The last acknowledged write before the window, without which its reads could return older values.
+        // A value that no write explains is a violation, even in a window that the search cannot decide.
+        let is_unexplained = |record: &Record| {
+            matches!(record.access, Access::Read(Some(DecodedValue::Valid(_) | DecodedValue::Corrupt(_))))
+                && source(record).is_none()
+        };
+        for Record { access, .. } in records.iter().filter(|record| is_unexplained(record)) {
+            self.record_check();
+            self.record_violation(format_args!("key {key}: no current write explains {access:?}"));
+        }
+        // The newest acknowledged write before the window, without which its reads could return older values.
         let mut previous_write = None;
         for start in (0..records.len()).step_by(WINDOW_OPS) {
             let window = start..records.len().min(start + WINDOW_OPS);
             let sources = records[window.clone()].iter().filter_map(source);
             let indexes: BTreeSet<usize> = window.clone().chain(sources).chain(previous_write).collect();
-            let history: Vec<_> =
-                indexes.iter().map(|index| records[*index].to_operation(key, put)).collect();
+            let part = indexes.iter().map(|index| &records[*index]).filter(|record| !is_unexplained(record));
+            let history: Vec<_> = part.map(|record| record.to_operation(key, put)).collect();
             let reads = history.iter().filter(|operation| operation.action == Action::Get).count();
             if reads > 0 {
                 self.record_verdict(&check_linearizable(&history, &limits), reads as u64);
             }
-            previous_write = window.rev().find(|index| records[*index].is_acked_write()).or(previous_write);
+            let acked = window.chain(previous_write).filter(|index| records[*index].is_acked_write());
+            previous_write = acked.max_by_key(|index| records[*index].called_ns);
         }
     }
 
@@ -256,7 +266,7 @@ mod tests {
     fn reads_are_checked_against_writes_of_earlier_windows_and_runs() {
         let valid = |seq| Some(DecodedValue::Valid(tag(seq)));
         assert_eq!(count_violations(1_000, valid(1_000)), 0);
-        assert_eq!(count_violations(999, valid(999)), 6, "one for each window");
+        assert_eq!(count_violations(999, valid(999)), 1_000);
         for last in [valid(999), Some(DecodedValue::Corrupt(tag(1_000))), Some(DecodedValue::Foreign), None] {
             assert_eq!(count_violations(1_000, last), 1, "{last:?}");
         }

@@ -3,15 +3,15 @@
 use std::rc::Rc;
 
 use flotilla_shardkv::Action;
-use flotilla_shardkv::api::ShardPhase;
+use flotilla_shardkv::api::{ShardPhase, TransferPhase};
 
 use super::group::Group;
 use super::steps::MoveStep;
 use super::{KEYS, MoveModel, MoveState};
 use crate::search::{Model, Property, hash_of};
 
-pub fn all() -> Vec<Property<MoveModel>> {
-    vec![
+pub fn all(model: &MoveModel) -> Vec<Property<MoveModel>> {
+    let mut all = vec![
         Property::always("at most one group serves the shard", |_, state: &MoveState| {
             state.groups.iter().filter(|group| group.served.is_some()).count() <= 1
         }),
@@ -25,7 +25,27 @@ pub fn all() -> Vec<Property<MoveModel>> {
         Property::always("every move can finish", |model, state| {
             is_settled(model, state) || can_make_progress(model, state)
         }),
-    ]
+        Property::sometimes("the delta phase copies a write", |_, state: &MoveState| {
+            any_action(state, |action| {
+                matches!(action, Action::Pull { cursor, .. }
+                    if cursor.phase() == TransferPhase::Delta && cursor.counter > 0)
+            })
+        }),
+    ];
+    if model.owners.windows(3).any(|owners| owners[0] == owners[2]) {
+        all.push(Property::sometimes("a move is rolled back", |_, state: &MoveState| {
+            any_action(state, |action| {
+                let Action::Pull { config, from, .. } = action else { return false };
+                let source = state.group(*from);
+                source.phase() == ShardPhase::Serving && source.replica.kv.config() > *config
+            })
+        }));
+    }
+    all
+}
+
+fn any_action(state: &MoveState, predicate: impl Fn(&Action) -> bool) -> bool {
+    state.groups.iter().flat_map(|group| &group.actions).any(predicate)
 }
 
 /// Returns whether all groups have the last config, its owner serves, and the others have deleted the shard.

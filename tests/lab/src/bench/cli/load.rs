@@ -103,7 +103,8 @@ pub struct WorkloadArgs {
     #[arg(long, value_name = "N", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=1000))]
     rounds: u16,
-    /// Number of keys to check for lost writes and stale reads; 0 disables these checks
+    /// Number of keys to check for lost writes and stale reads; 0 disables these checks. Each operation on
+    /// them takes about 40 bytes of memory until the run ends
     #[arg(long, value_name = "N", default_value_t = 500)]
     verify_keys: u32,
     /// Reuse the keys that an earlier run prefilled; --keys, --prefix and --value-size must be the same

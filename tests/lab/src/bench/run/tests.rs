@@ -220,6 +220,13 @@ async fn incorrect_reads_are_detected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn corrupt_values_are_detected_on_a_contended_key() {
+    let plan = BenchPlan { keys: 1, clients: 64, duration: Duration::from_millis(100), ..plan(Op::Mixed) };
+    let report = measure(&MemoryStore::new(StoreBug::CorruptsValues(2)), &plan).await;
+    assert!(report.violations > 0, "{report:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn duplicate_appends_are_detected() {
     assert!(count_violations(Op::Append, StoreBug::DuplicatesAppends(50)).await > 0);
 }

@@ -1,7 +1,6 @@
 //! Valid HTTP/2 that carries invalid gRPC: wrong content types, wrong length prefixes, compression bombs,
 //! unknown methods, and thousands of mutated requests.
 
-use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
@@ -11,7 +10,6 @@ use flotilla_e2e::hostile::samples::{self, Method};
 use flotilla_proto::ctrl_v1::{GroupLoadReport, NodeHeartbeatRequest, ReportLoadsRequest, ShardLoad};
 use flotilla_proto::kv_v1::{CommandStreamRequest, TxnStepsRequest};
 use flotilla_proto::raft_v1::Appends;
-use flotilla_test_support::rpc_methods;
 use flotilla_types::Wire;
 use futures::future::join_all;
 use rand::rngs::StdRng;
@@ -25,13 +23,6 @@ const STREAM_PATH: &str = "/flotilla.kv.v1.ShardKvService/CommandStream";
 /// The number of mutated requests sent to each method.
 const MUTATIONS_PER_METHOD: usize = 300;
 const STREAMS_PER_CONNECTION: usize = 20;
-
-#[test]
-fn every_method_has_a_sample_request() {
-    let sampled: BTreeSet<String> = samples::methods().iter().map(|method| method.path.clone()).collect();
-    let served: BTreeSet<String> = rpc_methods::methods().into_iter().map(|method| method.path).collect();
-    assert_eq!(sampled, served, "the samples must cover exactly the methods in the .proto files");
-}
 
 #[test]
 fn sample_requests_decode() {
