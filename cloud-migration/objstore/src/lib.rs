@@ -76,8 +76,8 @@ pub use http::InProcessService;
 pub use retry::{FailureClass, RetryPolicy};
 pub use server::{MigrationStore, ServerOptions};
 pub use target::{
-    Backend, Bucket, Download, ListedObject, ListedUpload, Location, ObjectMeta, RequestOptions, Target,
-    WriteMode,
+    Backend, Bucket, Download, ListedObject, ListedUpload, Location, ObjectMeta, RequestOptions, StoredBytes,
+    Target, WriteMode,
 };
 pub use upload::{
     LocalFile, LocalFiles, MultipartUpload, NoopUploadEvents, OpenUpload, PART_BYTES_MAX, PART_BYTES_MIN,

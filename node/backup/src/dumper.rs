@@ -110,128 +110,125 @@ impl DumpError {
     }
 }
 
-/// The dumper: dumps the groups that have a replica on this node.
-impl BackupContext {
-    /// Returns this node's checkpoint of group `gid` for the job, taking it on the first call. Waits up to
-    /// [`CATCH_UP_TIMEOUT`] for a replica that lags or is being opened.
-    ///
-    /// # Errors
-    /// - [`DumpError::CheckpointLost`] if no local replica applies the freeze in time.
-    /// - [`DumpError::FreezeBroken`] if the group was thawed, or differs from what it acknowledged.
-    /// - [`DumpError::NoSpace`] or [`DumpError::Failed`] if the storage engine cannot take the checkpoint.
-    pub async fn get_or_create_checkpoint(
-        &self,
-        job: &Job,
-        gid: GroupId,
-    ) -> Result<Arc<ExportCheckpoint<ShardKv>>, DumpError> {
-        let staging = &self.staging;
-        let started = Instant::now();
-        let _guard = staging.checkpoint_lock(job.dump_id(), gid).lock_owned().await;
-        if let Some(checkpoint) = staging.checkpoint(job.dump_id(), gid) {
-            return Ok(checkpoint);
-        }
-        let Some(freeze) = job.freeze else {
-            return Err(DumpError::FreezeBroken { gid, reason: "the migration has no freeze".to_owned() });
-        };
-        let is_alive = |group: &Group<ShardKv>| group.watch().borrow().role != Role::Stopped;
-        let checkpoint = loop {
-            // Look the replica up on every poll: a stopped replica is reopened under a new handle.
-            match self.replicas.shard_group(gid).filter(is_alive) {
-                Some(group) if group.machine().freeze_proof(freeze.id).is_some() => {
-                    match group.export_checkpoint() {
-                        Ok(checkpoint) => break checkpoint,
-                        Err(error) if is_alive(&group) => return Err(DumpError::from_cause(gid, &error)),
-                        Err(_) => {}
-                    }
+/// Returns this node's checkpoint of group `gid` for the job, taking it on the first call. Waits up to
+/// [`CATCH_UP_TIMEOUT`] for a replica that lags or is being opened.
+///
+/// # Errors
+/// - [`DumpError::CheckpointLost`] if no local replica applies the freeze in time.
+/// - [`DumpError::FreezeBroken`] if the group was thawed, or differs from what it acknowledged.
+/// - [`DumpError::NoSpace`] or [`DumpError::Failed`] if the storage engine cannot take the checkpoint.
+pub async fn get_or_create_checkpoint(
+    context: &BackupContext,
+    job: &Job,
+    gid: GroupId,
+) -> Result<Arc<ExportCheckpoint<ShardKv>>, DumpError> {
+    let staging = &context.staging;
+    let started = Instant::now();
+    let _guard = staging.checkpoint_lock(job.dump_id(), gid).lock_owned().await;
+    if let Some(checkpoint) = staging.checkpoint(job.dump_id(), gid) {
+        return Ok(checkpoint);
+    }
+    let Some(freeze) = job.freeze else {
+        return Err(DumpError::FreezeBroken { gid, reason: "the migration has no freeze".to_owned() });
+    };
+    let is_alive = |group: &Group<ShardKv>| group.watch().borrow().role != Role::Stopped;
+    let checkpoint = loop {
+        // Look the replica up on every poll: a stopped replica is reopened under a new handle.
+        match context.replicas.shard_group(gid).filter(is_alive) {
+            Some(group) if group.machine().freeze_proof(freeze.id).is_some() => {
+                match group.export_checkpoint() {
+                    Ok(checkpoint) => break checkpoint,
+                    Err(error) if is_alive(&group) => return Err(DumpError::from_cause(gid, &error)),
+                    Err(_) => {}
                 }
-                Some(group) if group.machine().is_thawed(freeze.id) => {
-                    // The thaw may be legitimate. If the freeze had already been verified, the controller
-                    // treats this failure as a lost checkpoint and reassigns the group.
-                    let reason = "it was thawed before this node took a checkpoint".to_owned();
-                    return Err(DumpError::FreezeBroken { gid, reason });
-                }
-                _ if started.elapsed() > CATCH_UP_TIMEOUT => {
-                    let reason = format!("no local replica applied the freeze within {CATCH_UP_TIMEOUT:?}");
-                    return Err(DumpError::CheckpointLost { gid, reason });
-                }
-                _ => {}
             }
-            sleep(POLL_INTERVAL).await;
-        };
-        verify_freeze(job, gid, freeze, checkpoint.machine())?;
-        Ok(staging.insert_checkpoint(job.dump_id(), gid, checkpoint))
-    }
-
-    /// Splits the shards of group `gid` into files. Every replica computes the same plan.
-    ///
-    /// # Errors
-    /// Fails like [`Self::get_or_create_checkpoint`], if the checkpoint cannot be read, or with
-    /// [`DumpError::Cancelled`] if `stop` is cancelled.
-    pub async fn plan_files(
-        &self,
-        job: &Job,
-        gid: GroupId,
-        stop: &CancellationToken,
-    ) -> Result<Vec<FilePlan>, DumpError> {
-        let checkpoint = self.get_or_create_checkpoint(job, gid).await?;
-        let file_bytes = job.options.unwrap_or_default().with_defaults().file_bytes.max(1);
-        let mut files = Vec::new();
-        for exported in checkpoint.machine().exportable_shards() {
-            if stop.is_cancelled() {
-                return Err(DumpError::Cancelled);
+            Some(group) if group.machine().is_thawed(freeze.id) => {
+                // The thaw may be legitimate. If the freeze had already been verified, the controller
+                // treats this failure as a lost checkpoint and reassigns the group.
+                let reason = "it was thawed before this node took a checkpoint".to_owned();
+                return Err(DumpError::FreezeBroken { gid, reason });
             }
-            let checkpoint = checkpoint.clone();
-            let count = file_count(exported.bytes, file_bytes, job.shards);
-            let shard_files =
-                run_blocking(move || with_cpu_permit(|| split_shard(&checkpoint, exported, count))).await;
-            files.extend(shard_files.map_err(|error| DumpError::from_cause(gid, &error))?);
+            _ if started.elapsed() > CATCH_UP_TIMEOUT => {
+                let reason = format!("no local replica applied the freeze within {CATCH_UP_TIMEOUT:?}");
+                return Err(DumpError::CheckpointLost { gid, reason });
+            }
+            _ => {}
         }
-        Ok(files)
-    }
+        sleep(POLL_INTERVAL).await;
+    };
+    verify_freeze(job, gid, freeze, checkpoint.machine())?;
+    Ok(staging.insert_checkpoint(job.dump_id(), gid, checkpoint))
+}
 
-    /// Writes one planned file to the staging area, unless it is already there, and returns its metadata.
-    /// With a `key`, the file is encrypted, and the length and the digest are those of the ciphertext.
-    ///
-    /// # Errors
-    /// Returns [`DumpError::FileMismatch`] if any node dumped the file before and this copy differs. Also
-    /// fails like [`Self::get_or_create_checkpoint`] and [`DumpFileWriter::run`].
-    pub async fn dump_file(
-        &self,
-        job: &Job,
-        file: &DumpFile,
-        key: Option<&BackupKey>,
-        stop: &CancellationToken,
-    ) -> Result<FileMeta, DumpError> {
-        let gid = GroupId(file.gid);
-        let id = job.dump_id();
-        let staging = &self.staging;
-        let existing = file.meta.as_ref().filter(|meta| staging.has_file(id, file.index, meta.length));
-        if let Some(meta) = existing {
-            return Ok(meta.clone());
+/// Splits the shards of group `gid` into files. Every replica computes the same plan.
+///
+/// # Errors
+/// Fails like [`get_or_create_checkpoint`], if the checkpoint cannot be read, or with
+/// [`DumpError::Cancelled`] if `stop` is cancelled.
+pub async fn plan_files(
+    context: &BackupContext,
+    job: &Job,
+    gid: GroupId,
+    stop: &CancellationToken,
+) -> Result<Vec<FilePlan>, DumpError> {
+    let checkpoint = get_or_create_checkpoint(context, job, gid).await?;
+    let file_bytes = job.options.unwrap_or_default().with_defaults().file_bytes.max(1);
+    let mut files = Vec::new();
+    for exported in checkpoint.machine().exportable_shards() {
+        if stop.is_cancelled() {
+            return Err(DumpError::Cancelled);
         }
-        let checkpoint =
-            match self.replicas.shard_group(gid).filter(|_| mutants::is_injected(Mutant::DumpReadsLate)) {
-                Some(group) => Arc::new(group.export_checkpoint().map_err(|_| DumpError::Cancelled)?),
-                None => self.get_or_create_checkpoint(job, gid).await?,
-            };
-        let writer = DumpFileWriter::create(staging, job, file, key, checkpoint)
-            .map_err(|error| DumpError::from_cause(gid, &error))?;
-        let written = writer.run(&staging.rate_limiter(job), self.store.space(), &self.metrics, stop).await;
-        let written = written.and_then(|meta| match &file.meta {
-            Some(first) => verify_identical(file.index, first, &meta).map(|()| meta),
-            None => Ok(meta),
-        });
-        let staging = staging.clone();
-        let index = file.index;
-        if written.is_err() {
-            // Best effort: a leftover partial file is removed later with the job's directory.
-            let _ = run_blocking(move || staging.files().remove_file(&staging.partial_path(id, index))).await;
-            return written;
-        }
-        let finished = run_blocking(move || staging.finish(id, index)).await;
-        finished.map_err(|error| DumpError::from_cause(gid, &error))?;
-        written
+        let checkpoint = checkpoint.clone();
+        let count = file_count(exported.bytes, file_bytes, job.shards);
+        let shard_files =
+            run_blocking(move || with_cpu_permit(|| split_shard(&checkpoint, exported, count))).await;
+        files.extend(shard_files.map_err(|error| DumpError::from_cause(gid, &error))?);
     }
+    Ok(files)
+}
+
+/// Writes one planned file to the staging area, unless it is already there, and returns its metadata.
+/// With a `key`, the file is encrypted, and the length and the digest are those of the ciphertext.
+///
+/// # Errors
+/// Returns [`DumpError::FileMismatch`] if any node dumped the file before and this copy differs. Also
+/// fails like [`get_or_create_checkpoint`] and [`DumpFileWriter::run`].
+pub async fn dump_file(
+    context: &BackupContext,
+    job: &Job,
+    file: &DumpFile,
+    key: Option<&BackupKey>,
+    stop: &CancellationToken,
+) -> Result<FileMeta, DumpError> {
+    let gid = GroupId(file.gid);
+    let id = job.dump_id();
+    let staging = &context.staging;
+    let existing = file.meta.as_ref().filter(|meta| staging.has_file(id, file.index, meta.length));
+    if let Some(meta) = existing {
+        return Ok(meta.clone());
+    }
+    let checkpoint =
+        match context.replicas.shard_group(gid).filter(|_| mutants::is_injected(Mutant::DumpReadsLate)) {
+            Some(group) => Arc::new(group.export_checkpoint().map_err(|_| DumpError::Cancelled)?),
+            None => get_or_create_checkpoint(context, job, gid).await?,
+        };
+    let writer = DumpFileWriter::create(staging, job, file, key, checkpoint)
+        .map_err(|error| DumpError::from_cause(gid, &error))?;
+    let written = writer.run(&staging.rate_limiter(job), context.store.space(), &context.metrics, stop).await;
+    let written = written.and_then(|meta| match &file.meta {
+        Some(first) => verify_identical(file.index, first, &meta).map(|()| meta),
+        None => Ok(meta),
+    });
+    let staging = staging.clone();
+    let index = file.index;
+    if written.is_err() {
+        // Best effort: a leftover partial file is removed later with the job's directory.
+        let _ = run_blocking(move || staging.files().remove_file(&staging.partial_path(id, index))).await;
+        return written;
+    }
+    let finished = run_blocking(move || staging.finish(id, index)).await;
+    finished.map_err(|error| DumpError::from_cause(gid, &error))?;
+    written
 }
 
 // Checks that the checkpoint has the config and write counters with which the group acknowledged the freeze.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::BackupContext;
 use flotilla_node_data::code_probe;
 use flotilla_node_data::kv::reply::{commit, invalid, read_refusal, wrong_leader};
 use flotilla_proto::freeze_v1::freeze_request::Step;
@@ -16,6 +15,8 @@ use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::GroupId;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
+
+use crate::BackupContext;
 
 /// How far a freeze id may exceed the latest migration id. A group refuses all ids up to the highest that it
 /// has thawed, so the controller must always be able to skip past that one.

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::BackupContext;
 use flotilla_cloud_migration::{Job, JobState};
 use flotilla_node_data::NodeContext;
 use flotilla_node_data::controller::job_cache::{JobCache, JobsSnapshot};
@@ -15,6 +14,8 @@ use flotilla_proto::migration_v1::{JobVersion, ListRequest, ListResponse};
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
 use tokio::time::{Instant, sleep_until, timeout_at};
+
+use crate::BackupContext;
 
 /// The minimum time between two polls of a remote controller replica.
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -14,7 +14,7 @@ pub struct MigrationMetrics(Arc<MigrationCounters>);
 
 /// The values that the methods of [`MigrationMetrics`] describe and update.
 #[derive(Debug, Default)]
-#[allow(missing_docs, reason = "the method that updates a field describes it")]
+#[expect(missing_docs, reason = "the method that updates a field describes it")]
 pub struct MigrationCounters {
     pub bytes_dumped: AtomicU64,
     pub bytes_sent: AtomicU64,

@@ -91,7 +91,7 @@ impl MigrationWorker {
                 let context = self.context.clone();
                 let job = job.clone();
                 self.context.env.spawner.spawn(async move {
-                    if let Err(error) = context.get_or_create_checkpoint(&job, GroupId(gid)).await {
+                    if let Err(error) = dumper::get_or_create_checkpoint(&context, &job, GroupId(gid)).await {
                         info!(
                             migration = job.id,
                             gid,
@@ -367,14 +367,14 @@ impl Assignment {
         let (_, gid, _) = self.key;
         let freeze_until = job.options.unwrap_or_default().freeze_until();
         if freeze_until == FreezeUntil::Pinned && job.group(gid).is_some_and(|group| !group.is_pinned()) {
-            let result = self.worker.context.get_or_create_checkpoint(job, GroupId(gid)).await;
+            let result = dumper::get_or_create_checkpoint(&self.worker.context, job, GroupId(gid)).await;
             result.map_err(|error| self.classify_dump_error(&error, job))?;
             // Planning and dumping read all the data. Report the checkpoint first, and leave the disk and the
             // CPU to the other checkpoints until the thaw, so that writers wait for neither.
             self.propose(Kind::FilesPlanned(FilesPlanned { gid, ..FilesPlanned::default() })).await?;
             self.wait_for_job(|job| !job.holds_freeze()).await;
         }
-        let plan = self.worker.context.plan_files(job, GroupId(gid), &self.stop).await;
+        let plan = dumper::plan_files(&self.worker.context, job, GroupId(gid), &self.stop).await;
         let plan = plan.map_err(|error| self.classify_dump_error(&error, job))?;
         let from = job.group(gid).map_or(0, |group| group.files_planned as usize);
         let remaining = plan.get(from..).unwrap_or_default();
@@ -423,7 +423,7 @@ impl Assignment {
             let message = format!("node {}: {error}", self.worker.node());
             WorkerError::Permanent(JobFailure { message, ..target::job_failure(&error, job.state()) })
         })?;
-        let meta = self.worker.context.dump_file(job, file, key.as_ref(), &self.stop).await;
+        let meta = dumper::dump_file(&self.worker.context, job, file, key.as_ref(), &self.stop).await;
         let meta = meta.map_err(|error| self.classify_dump_error(&error, job))?;
         self.worker.context.metrics.set_last_error("");
         self.propose(Kind::FileDumped(FileDumped { file: file.index, meta: Some(meta) })).await?;

@@ -17,9 +17,13 @@ use crate::upload::{OpenUpload, UploadedObject};
 /// error](ObjstoreError#request-errors) or with [`ObjstoreError::Directory`].
 #[async_trait]
 pub trait Backend: std::fmt::Debug + Send + Sync {
-    /// Writes a small object without encrypting it, and returns its ETag. [`Target::put`](crate::Target::put)
-    /// describes the errors.
-    async fn put_stored(&self, key: &str, bytes: Bytes, mode: WriteMode) -> Result<String, ObjstoreError>;
+    /// Writes a small object on behalf of [`Target::put`](crate::Target::put), and returns its ETag.
+    async fn put_stored(
+        &self,
+        key: &str,
+        bytes: StoredBytes,
+        mode: WriteMode,
+    ) -> Result<String, ObjstoreError>;
 
     /// Stores a local file on behalf of [`Uploader::upload`](crate::Uploader::upload).
     async fn put_file(&self, upload: OpenUpload<'_>) -> Result<UploadedObject, ObjstoreError>;
@@ -69,6 +73,10 @@ pub trait Backend: std::fmt::Debug + Send + Sync {
         None
     }
 }
+
+/// The bytes of an object after any encryption. Other crates cannot make them, and so cannot store plaintext
+/// in an encrypted backup.
+pub struct StoredBytes(pub(super) Bytes);
 
 /// The metadata of a stored object.
 #[derive(Clone, PartialEq, Eq, Debug)]

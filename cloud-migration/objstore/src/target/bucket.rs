@@ -15,7 +15,7 @@ use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, R
 
 use super::connector::{Connector, Route, Streamed};
 use super::store::StoreClient;
-use super::{Backend, Download, ListedObject, ListedUpload, ObjectMeta, S3Op, WriteMode};
+use super::{Backend, Download, ListedObject, ListedUpload, ObjectMeta, S3Op, StoredBytes, WriteMode};
 use crate::address::Cloud;
 use crate::credentials::Credentials;
 use crate::error::ObjstoreError;
@@ -227,8 +227,13 @@ impl Bucket {
 
 #[async_trait]
 impl Backend for Bucket {
-    async fn put_stored(&self, key: &str, bytes: Bytes, mode: WriteMode) -> Result<String, ObjstoreError> {
-        self.send(S3Op::Put, key, || self.put_once(key, bytes.clone(), mode)).await
+    async fn put_stored(
+        &self,
+        key: &str,
+        bytes: StoredBytes,
+        mode: WriteMode,
+    ) -> Result<String, ObjstoreError> {
+        self.send(S3Op::Put, key, || self.put_once(key, bytes.0.clone(), mode)).await
     }
 
     async fn put_file(&self, upload: OpenUpload<'_>) -> Result<UploadedObject, ObjstoreError> {

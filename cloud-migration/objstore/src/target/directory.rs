@@ -30,7 +30,7 @@ use flotilla_dump::{MANIFEST_NAME, PLAN_NAME};
 use futures::{StreamExt, stream};
 use tokio::sync::Semaphore;
 
-use super::{Backend, Download, ListedObject, ListedUpload, ObjectMeta, WriteMode};
+use super::{Backend, Download, ListedObject, ListedUpload, ObjectMeta, StoredBytes, WriteMode};
 use crate::error::ObjstoreError;
 use crate::upload::{OpenUpload, UploadedObject};
 
@@ -145,10 +145,15 @@ impl Directory {
 
 #[async_trait]
 impl Backend for Directory {
-    async fn put_stored(&self, key: &str, bytes: Bytes, mode: WriteMode) -> Result<String, ObjstoreError> {
+    async fn put_stored(
+        &self,
+        key: &str,
+        bytes: StoredBytes,
+        mode: WriteMode,
+    ) -> Result<String, ObjstoreError> {
         let write = move |root: &Path, path| {
             let mut partial = PartialFile::create(root, path)?;
-            partial.write(&bytes)?;
+            partial.write(&bytes.0)?;
             partial.publish(mode)
         };
         match self.run_at("write", key, write).await {
@@ -173,15 +178,16 @@ impl Backend for Directory {
         let (file, end) = opened.ok_or_else(|| ObjstoreError::NotFound { key: key.to_owned() })?;
         let directory = self.clone();
         let key = key.to_owned();
-        let chunks = stream::iter((from..end).step_by(READ_BYTES as usize)).then(move |offset| {
+        let chunks = stream::try_unfold(from, move |offset| {
             let file = file.clone();
-            let read = move || {
-                let mut chunk = vec![0; READ_BYTES.min(end - offset) as usize];
-                file.read_exact_at(&mut chunk, offset).map(|()| Bytes::from(chunk))
-            };
             let directory = directory.clone();
             let key = key.clone();
-            async move { directory.run("read", &key, read).await }
+            let length = READ_BYTES.min(end.saturating_sub(offset));
+            let read = move || {
+                let mut chunk = vec![0; length as usize];
+                file.read_exact_at(&mut chunk, offset).map(|()| Some((Bytes::from(chunk), offset + length)))
+            };
+            async move { if length == 0 { Ok(None) } else { directory.run("read", &key, read).await } }
         });
         Ok(Download { length: end.saturating_sub(from), chunks: chunks.boxed() })
     }

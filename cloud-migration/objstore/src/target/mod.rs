@@ -33,7 +33,7 @@ use crate::error::ObjstoreError;
 use crate::http::{HttpClient, InProcessService};
 use crate::retry::RetryPolicy;
 
-pub use backend::{Backend, Download, ListedObject, ListedUpload, ObjectMeta};
+pub use backend::{Backend, Download, ListedObject, ListedUpload, ObjectMeta, StoredBytes};
 pub use bucket::Bucket;
 pub(crate) use directory::Directory;
 pub(crate) use multipart::ListedPart;

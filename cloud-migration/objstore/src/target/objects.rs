@@ -5,7 +5,7 @@ use flotilla_dump::{Digest, FileHasher, MANIFEST_NAME, Manifest, PLAN_NAME};
 use futures::future::BoxFuture;
 use rand::Rng;
 
-use super::{ObjectMeta, S3Op, Target, WriteMode};
+use super::{ObjectMeta, S3Op, StoredBytes, Target, WriteMode};
 use crate::error::ObjstoreError;
 use crate::retry::FailureClass;
 
@@ -29,7 +29,7 @@ impl Target {
         Box::pin(async move {
             let bytes = self.keys.encrypt(key, bytes).await?;
             let length = bytes.len() as u64;
-            Ok(ObjectMeta { length, etag: self.put_stored(key, bytes, mode).await? })
+            Ok(ObjectMeta { length, etag: self.put_stored(key, StoredBytes(bytes), mode).await? })
         })
     }
 
@@ -41,15 +41,10 @@ impl Target {
     pub fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Bytes, ObjstoreError>> {
         let read = move || async move {
             let mut download = self.download(key, 0).await?;
-            let mut bytes = Vec::with_capacity(download.length().min(BUFFERED_OBJECT_BYTES_MAX) as usize);
+            check_length(key, download.length())?;
+            let mut bytes = Vec::with_capacity(download.length() as usize);
             while let Some(chunk) = download.next().await? {
-                if (bytes.len() + chunk.len()) as u64 > BUFFERED_OBJECT_BYTES_MAX {
-                    return Err(ObjstoreError::Refused {
-                        operation: S3Op::Get.describe(key),
-                        message: format!("the object is longer than {BUFFERED_OBJECT_BYTES_MAX} bytes"),
-                        class: FailureClass::Refused,
-                    });
-                }
+                check_length(key, (bytes.len() + chunk.len()) as u64)?;
                 bytes.extend_from_slice(&chunk);
             }
             Ok(bytes.into())
@@ -193,4 +188,16 @@ impl Target {
             Some(_) => Ok(Manifest::from_json(&self.get(MANIFEST_NAME).await?)?),
         }
     }
+}
+
+/// Fails if the object `key` is too long to be read into memory.
+fn check_length(key: &str, length: u64) -> Result<(), ObjstoreError> {
+    if length <= BUFFERED_OBJECT_BYTES_MAX {
+        return Ok(());
+    }
+    Err(ObjstoreError::Refused {
+        operation: S3Op::Get.describe(key),
+        message: format!("the object is longer than {BUFFERED_OBJECT_BYTES_MAX} bytes"),
+        class: FailureClass::Refused,
+    })
 }

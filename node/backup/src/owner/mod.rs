@@ -18,13 +18,14 @@ mod tasks;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::BackupContext;
 use flotilla_cloud_migration::Job;
 use flotilla_cloud_migration::tasks::owner_tasks;
 use flotilla_node_data::replica::Replicas;
 use tokio::time::sleep_until;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
+
+use crate::BackupContext;
 
 /// How often [`supervise`] checks for jobs that need a job owner.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -24,7 +24,7 @@
 //! | `service`, `request`, `continuous` | handle the requests, and report their `progress` |
 //! | `steps` | opens, publishes and abandons |
 //! | `dump` | loads a dump: the `readers` share its files, and the `importer` commits their batches |
-//! | `round` | stages and applies increments |
+//! | `follower` | drives the restore of a continuous backup, one `round` of increments after another |
 //! | `users` | adds the backup's users and roles |
 //! | [`refill`] | loads single shards during a recovery from a lost quorum |
 

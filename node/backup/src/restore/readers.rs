@@ -12,6 +12,7 @@ use std::time::Duration;
 use flotilla_dump::ManifestFile;
 use flotilla_env::progress;
 use flotilla_node_data::backup_rows::FileBatcher;
+use flotilla_node_data::limits::restore_files;
 use flotilla_node_data::replica::reconciler::ActionError;
 use flotilla_proto::restore_v1::{KeepAlive, ReadFileRequest, RunRequest};
 use flotilla_types::limits::{KEY_BYTES_MAX, SHARDS_MAX};
@@ -27,7 +28,6 @@ use super::importer::{FileImport, Importer};
 use super::location;
 use crate::BackupContext;
 use crate::target;
-use flotilla_node_data::limits::restore_files;
 
 /// The number of small files that a node reads concurrently for one restore. Each buffers some megabytes, so
 /// this bounds the memory use regardless of the dump's size.

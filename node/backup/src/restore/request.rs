@@ -100,19 +100,26 @@ async fn restore_dump(
             opened.config, importer.config.num
         )));
     }
-    match Box::pin(load_and_publish(&importer, dump, rules.as_ref(), reporter)).await {
-        Err(error) if error.is_permanent() => roll_back(&importer, error).await?,
-        result => result?,
-    }
-    steps::finish(&importer, rules, reporter.done(RestorePhase::Done)).await
+    let files_read_by_leaders =
+        match Box::pin(load_and_publish(&importer, dump, rules.as_ref(), reporter)).await {
+            Err(error) if error.is_permanent() => {
+                roll_back(&importer, error).await?;
+                return steps::finish(&importer, rules, reporter.done(RestorePhase::Done)).await;
+            }
+            result => result?,
+        };
+    let done = steps::finish(&importer, rules, reporter.done(RestorePhase::Done)).await?;
+    info!(event = "restore_finished", files_read_by_leaders, "the restore has published {} keys", done.keys);
+    Ok(done)
 }
 
+/// Returns the number of files that the leaders of the groups have read.
 async fn load_and_publish(
     importer: &Importer,
     dump: &Dump,
     rules: Option<&AccessRules>,
     reporter: &ProgressReporter,
-) -> Result<(), RestoreError> {
+) -> Result<u64, RestoreError> {
     let load = async {
         steps::open_groups(importer, importer.config.num).await?;
         let cluster = &dump.manifest.cluster;
@@ -124,13 +131,11 @@ async fn load_and_publish(
         }
         Ok(delegated_files)
     };
-    let files_read_by_leaders = load.await.map_err(RestoreError::left_open)?;
+    let delegated_files = load.await.map_err(RestoreError::left_open)?;
     // The next command may be applied even if it fails, so its error must not say that the restore is open.
     reporter.enter_phase(RestorePhase::Publish).await;
     steps::publish(importer).await?;
-    let keys = dump.manifest.sums.keys();
-    info!(event = "restore_finished", files_read_by_leaders, "the restore has published {keys} keys");
-    Ok(())
+    Ok(delegated_files)
 }
 
 /// Abandons the restore after a permanent error, which leaves the cluster empty, and returns that error.

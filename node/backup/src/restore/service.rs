@@ -6,6 +6,7 @@ use std::sync::Arc;
 use flotilla_node_data::backup_rows::{checksum_rows, decode_batch, decode_follow, propose};
 use flotilla_node_data::error::error_chain;
 use flotilla_node_data::kv::reply::read_refusal;
+use flotilla_node_data::limits::restore_files;
 use flotilla_proto::kv_v1::{Code, Command, Reply, command};
 use flotilla_proto::restore_v1::restore_service_server::RestoreService;
 use flotilla_proto::restore_v1::step_request::Step;
@@ -27,7 +28,6 @@ use super::readers::{CONCURRENT_FILES_MAX, serve_read_file};
 use super::request;
 use crate::BackupContext;
 use crate::dumper;
-use flotilla_node_data::limits::restore_files;
 
 /// The maximum number of restores that this node drives concurrently. Any client can start one, and each
 /// holds an object store client and a manifest in memory, even after its client has disconnected.

@@ -66,7 +66,7 @@ impl FileBatcher {
     pub const BUFFERED_BYTES_MAX: usize = 8 << 20;
 
     /// Starts file number `file` of `restore`, in a cluster of `shard_count` shards. `imported_batches` lists
-    /// the target shards, which must not be none, and how many batches to skip for each.
+    /// the target shards, which must not be empty, and how many batches to skip for each.
     pub fn new(restore: u64, file: u32, shard_count: u32, imported_batches: &[(ShardId, u64)]) -> Self {
         let buffer =
             |&(shard, imported_batches)| (shard, ShardBuffer { imported_batches, ..ShardBuffer::default() });
@@ -85,6 +85,7 @@ impl FileBatcher {
 
     /// Takes the next block of the file.
     pub fn add_block(&mut self, block: Block) {
+        assert!(self.pending.next().is_none(), "the previous input must be in the batches");
         let shard_count = self.shard_count;
         let targets: Vec<ShardId> = self.buffers.keys().copied().collect();
         self.pending = Box::new(block.rows.into_iter().flat_map(move |row| {
@@ -100,6 +101,7 @@ impl FileBatcher {
 
     /// Closes the last batch of every shard. Call it only when the whole file has been verified.
     pub fn finish(&mut self) {
+        assert!(self.pending.next().is_none(), "the previous input must be in the batches");
         self.close_all(BatchPosition::Last);
     }
 

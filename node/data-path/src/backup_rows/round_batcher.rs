@@ -110,6 +110,7 @@ impl<'c> RoundBatcher<'c> {
 
     /// Switches to the source's shard `source`, and returns the shards that inherit its keys.
     fn begin_input(&mut self, point: &Point, source: u32) -> Vec<ShardId> {
+        assert!(self.pending.next().is_none(), "the previous input must be in the batches");
         self.open_parts.clear();
         self.source = point.shards[source as usize].clone();
         overlapping_shards(ShardId(source), point.shards.len() as u32, self.shard_count()).collect()
@@ -117,5 +118,27 @@ impl<'c> RoundBatcher<'c> {
 
     fn shard_count(&self) -> u32 {
         self.config.shards.len() as u32
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_larger_than_a_batch_is_split_without_losing_rows() {
+        let config = ShardConfig { shards: vec![1], ..ShardConfig::default() };
+        let point = Point { shards: vec![ShardMetadata::default()], ..Point::default() };
+        let row = Row { key: "key".into(), value: Some(vec![0; BATCH_BYTES / 2].into()), ..Row::default() };
+        let mut batcher = RoundBatcher::new(&config, 1);
+        batcher.add_page(&point, ShardRows { shard: 0, rows: vec![row; 5] });
+        let mut batches = Vec::new();
+        while batcher.fill() {
+            batches.extend(batcher.take_batches());
+        }
+        batches.extend(batcher.take_batches());
+        let sizes: Vec<_> =
+            batches.iter().map(|(_, batch)| (batch.batch, batch.parts[0].rows.len())).collect();
+        assert_eq!(sizes, [(0, 2), (1, 2), (2, 1)]);
     }
 }
