@@ -15,6 +15,7 @@ use flotilla_node_control::ControlPlane;
 use flotilla_node_data::NodeContext;
 use flotilla_node_data::controller::topology::check_cluster_version;
 use flotilla_node_data::error::NodeError;
+use flotilla_node_data::kv::command_handler::CommandHandler;
 use flotilla_node_data::limits;
 use flotilla_node_data::options::{NodeIdentity, NodeOptions};
 use flotilla_node_data::replica::Replicas;
@@ -255,6 +256,11 @@ impl Node {
     /// ends by `deadline`. Returns `None` if that has passed.
     pub fn admin(&self, deadline: tokio::time::Instant) -> Option<flotilla_client::Admin> {
         self.servers.gateway.client(flotilla_gateway::Size::Small, deadline).ok().map(|client| client.admin())
+    }
+
+    /// Returns a handler of commands that acts for no caller, and therefore has no rights.
+    pub fn commands(&self) -> CommandHandler {
+        self.servers.commands()
     }
 
     /// Returns the replicas that the node hosts.

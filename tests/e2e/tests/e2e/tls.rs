@@ -8,6 +8,7 @@ use flotilla_client::{Client, ClientOptions, Environment};
 use flotilla_e2e::cluster::binary::{self, CommandOutput, DownGuard};
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::secure::{cert, load_tls};
+use flotilla_e2e::cluster::wait::wait_for_problem;
 use flotilla_e2e::cluster::{Cluster, NodeProcess, NodeSpec, eventually, ports};
 use flotilla_test_support::tools;
 use rustix::process::{Resource, Rlimit, prlimit};
@@ -168,12 +169,7 @@ mod full {
             (checked.exit_code == 0).then_some(()).ok_or(checked.stderr)
         })
         .await;
-        let problem = flotilla_e2e::cluster::wait::wait_for_problem(
-            &cluster,
-            "certificate_expiring",
-            "expires in 23 h",
-        )
-        .await;
+        let problem = wait_for_problem(&cluster, "certificate_expiring", "expires in 23 h").await;
         assert_eq!(problem["nodes"], serde_json::json!([leader]));
     }
 }

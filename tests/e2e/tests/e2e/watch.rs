@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -107,6 +107,19 @@ async fn watch_reports_expiry_transactions_and_only_its_own_keys() {
         let values: Vec<_> = events(catch_up(&mut all).await).map(|event| event.value).collect();
         assert_eq!(values, vec![Bytes::from(value); keys.len()]);
     }
+
+    // A consumer that stops after any event resumes with the next one.
+    let mut from = all.cursor();
+    client.txn((0..8).fold(Ops::new(), |ops, index| ops.put(format!("resumed/{index}"), "v"))).await.unwrap();
+    let written: BTreeSet<_> = events(catch_up(&mut all).await).map(|event| event.key).collect();
+    let mut replayed = BTreeSet::new();
+    for _ in 0..8 {
+        let options = WatchOptions { from, ..WatchOptions::default() };
+        let mut resumed = client.watch(ScanRange::All, options).await.unwrap();
+        replayed.insert(next_event(&mut resumed).await.key);
+        from = Some(resumed.cursor().unwrap().to_string().parse().unwrap());
+    }
+    assert_eq!(replayed, written);
     drop(all);
 
     // One read of the new events serves many waiting polls, and each gets only its own key.

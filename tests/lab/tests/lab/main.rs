@@ -1,4 +1,4 @@
-//! Tests of the `flotilla-lab` binary that need no cluster. Those that need one are in `tests/e2e`.
+//! Tests of the `flotilla-lab` binary that need no cluster. The others are among the end-to-end tests.
 
 mod bench;
 mod report;

@@ -8,7 +8,9 @@ use flotilla_sim::migration_workload::MigrationWorkload;
 use tokio::time::{Instant, sleep};
 
 use super::{SECOND, simulate};
-use crate::scripted::{FREEZE_ID, freeze, freeze_step, leader_replica, wait_for_state, wait_until};
+use crate::scripted::{
+    FREEZE_ID, freeze, freeze_step, leader_replica, poll_every, wait_for_state, wait_until,
+};
 
 #[test]
 fn freeze_expires_unless_renewed() {
@@ -61,9 +63,7 @@ fn dump_waits_for_reopened_replica() {
         let id = backups.start_with(JobOptions::default()).await.expect("the backup starts");
         let group = || controller.machine().migrations().get(&id)?.group(1).cloned();
         // The job assigns the group within milliseconds of its acknowledgement of the freeze.
-        while group().is_none_or(|group| group.ack.is_none()) {
-            sleep(SECOND / 1000).await;
-        }
+        poll_every(SECOND / 1000, "the group is frozen", || group()?.ack).await;
         let replica = leader_replica(&world, 1);
         replica.shutdown().await;
         replica.stopped().await;

@@ -12,10 +12,9 @@ use flotilla_sim::migration_workload::MigrationWorkload;
 use flotilla_sim::restore_workload::{RestoreOutcome, last_dump, request_restore};
 use flotilla_sim::run;
 use flotilla_sim::world::World;
-use tokio::time::sleep;
 
 use super::{SECOND, converge, simulate};
-use crate::scripted::leader_replica;
+use crate::scripted::{leader_replica, poll_every};
 
 /// Returns the URL of a new backup.
 async fn back_up(world: &Arc<World>) -> String {
@@ -49,10 +48,9 @@ fn incomplete_import_is_not_published_and_the_restore_can_be_repeated() {
         // An empty batch takes the place of the file's first one, which is then ignored as a duplicate.
         let lose_rows = async {
             let group = leader_replica(&world, 1);
-            while group.machine().open_restore_id() == 0 {
-                sleep(SECOND / 1000).await;
-            }
-            let batch = RestoreRows { restore: group.machine().open_restore_id(), ..RestoreRows::default() };
+            let open_id = || Some(group.machine().open_restore_id()).filter(|id| *id != 0);
+            let restore = poll_every(SECOND / 1000, "the restore is open", open_id).await;
+            let batch = RestoreRows { restore, ..RestoreRows::default() };
             group.propose(Command { kind: Some(Kind::RestoreRows(batch)) }).await.expect("a commit");
         };
         let failure = tokio::join!(restore(&world, &url), lose_rows).0.expect_err("a key is missing");

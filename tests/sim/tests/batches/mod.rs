@@ -1,4 +1,4 @@
-//! Writes that arrive in one stream message and share a Raft proposal.
+//! Writes that reach a node without a client: in one stream message, at a stale leader, and without a caller.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use flotilla_proto::kv_v1::{
 };
 use flotilla_sim::net::{HostId, address};
 use flotilla_sim::world::World;
+use tokio::time::sleep;
 
 use crate::scripted;
 
@@ -30,6 +31,14 @@ async fn send(world: &World, node: HostId, commands: Vec<Option<CommandRequest>>
     replies.into_values().collect()
 }
 
+/// Returns the only write of client `number`.
+fn put(number: u64, issued_at_ms: u64) -> CommandRequest {
+    let id = Some(WriteId { client: 1000 + number, lane: 0, seq: 1, issued_at_ms });
+    let put = Put { key: format!("k{number}").into(), value: "v".into(), ..Put::default() };
+    let op = Some(Op { kind: Some(op::Kind::Put(put)) });
+    CommandRequest { gid: 1, id, op, timeout_ms: 5000, ..CommandRequest::default() }
+}
+
 fn codes(replies: &[Reply]) -> Vec<Code> {
     replies.iter().map(Reply::code).collect()
 }
@@ -40,12 +49,7 @@ fn each_write_of_a_batch_gets_its_own_reply() {
         client.put("warm-up", "v").await.expect("a write");
         let leader = scripted::leader(&world, 1);
         let issued_at_ms = world.client_env(1).clock.now_ms();
-        let write = |number: u64| {
-            let id = Some(WriteId { client: 1000 + number, lane: 0, seq: 1, issued_at_ms });
-            let put = Put { key: format!("k{number}").into(), value: "v".into(), ..Put::default() };
-            let op = Some(Op { kind: Some(op::Kind::Put(put)) });
-            Some(CommandRequest { gid: 1, id, op, timeout_ms: 5000, ..CommandRequest::default() })
-        };
+        let write = |number| Some(put(number, issued_at_ms));
 
         let first = send(&world, leader, vec![write(1), None, write(2)]).await;
         assert_eq!(codes(&first), [Code::Ok, Code::Invalid, Code::Ok]);
@@ -61,5 +65,36 @@ fn each_write_of_a_batch_gets_its_own_reply() {
         assert_eq!((mixed[1].version, mixed[3].version), (first[2].version, first[0].version));
         assert!(client.get("k2").await.expect("a read").is_some());
         assert_eq!(client.get("k5").await.expect("a read"), None);
+    });
+}
+
+#[test]
+fn stale_leader_accepts_no_writes_during_freeze() {
+    scripted::with_cluster(scripted::plan(3, 1, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        client.put("warm-up", "v").await.expect("a write");
+        let old = scripted::leader(&world, 1);
+        world.pause(old);
+        sleep(Duration::from_secs(10)).await;
+        scripted::freeze(&world, 1, Duration::from_secs(60)).await;
+
+        // The write waits at the paused node, and so arrives together with the news of the election.
+        let write = Some(put(1, world.client_env(1).clock.now_ms()));
+        let resume = async {
+            sleep(Duration::from_millis(100)).await;
+            world.resume(old);
+        };
+        let (replies, ()) = tokio::join!(send(&world, old, vec![write]), resume);
+        assert_ne!(replies[0].code(), Code::Ok);
+        assert_eq!(client.get("k1").await.expect("a read"), None);
+    });
+}
+
+#[test]
+fn handler_without_a_caller_denies_commands() {
+    scripted::with_cluster(scripted::plan(3, 1, vec![(1, vec![1])]), async |world, client| {
+        client.put("warm-up", "v").await.expect("a write");
+        let handler = world.host(1).with_node(|node| node.commands()).expect("the node is up");
+        let reply = Box::pin(handler.command(put(1, world.client_env(1).clock.now_ms()))).await;
+        assert_eq!(reply.code(), Code::PermissionDenied);
     });
 }

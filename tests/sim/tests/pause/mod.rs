@@ -13,7 +13,7 @@ use flotilla_sim::plan::{Overrides, SimPlan};
 use flotilla_sim::trace::Trace;
 use flotilla_sim::world::World;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::scripted::WAIT_TIMEOUT;
 
 /// Waits for a controller leader other than `excluded`, and returns its host and term.
 async fn wait_for_leader(world: &World, excluded: HostId) -> (HostId, u64) {

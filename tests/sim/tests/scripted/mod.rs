@@ -93,11 +93,16 @@ pub fn separate(world: &World, side: &[HostId], other: &[HostId]) {
 
 /// Polls `condition` until it returns a value.
 pub async fn wait_until<T>(description: &str, condition: impl Fn() -> Option<T>) -> T {
+    poll_every(Duration::from_millis(20), description, condition).await
+}
+
+/// Like [`wait_until`], for a script that must act within `interval` of the condition becoming true.
+pub async fn poll_every<T>(interval: Duration, description: &str, condition: impl Fn() -> Option<T>) -> T {
     let poll = async {
         loop {
             match condition() {
                 Some(found) => return found,
-                None => sleep(Duration::from_millis(20)).await,
+                None => sleep(interval).await,
             }
         }
     };

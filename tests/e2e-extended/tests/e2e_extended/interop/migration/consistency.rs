@@ -101,6 +101,13 @@ async fn dump_under_load_is_a_consistent_cut() {
     dump_and_restore_under_load(store, 1000, SMALL_DUMP_ARGS).await;
 }
 
+/// Unlike the in-memory server, SeaweedFS checks the migration store's signatures.
+#[tokio::test(flavor = "multi_thread")]
+async fn dump_via_migration_store_is_a_consistent_cut() {
+    let store = TestStore::seaweed();
+    dump_and_restore_under_load(store.behind_migration_store(), 1000, SMALL_DUMP_ARGS).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes, 15 GB of disk and 8 GB of memory: make test-large"]
 async fn two_gigabytes_round_trip_via_bucket() {
