@@ -35,11 +35,12 @@ pub fn parse_relay(text: &str) -> Result<Relay, String> {
 pub async fn for_one_operation(global: &GlobalArgs) -> Result<Client> {
     let started = Instant::now();
     let client = connect(global, ClientOptions::default()).await?;
-    Ok(with_timeout(
-        global,
-        &client,
-        global.timeout.saturating_sub(started.elapsed()).max(OPERATION_TIMEOUT_MIN),
-    ))
+    Ok(with_remaining_timeout(global, &client, started))
+}
+
+/// Returns `client` with what is left of a `--timeout` that began at `started`.
+pub(crate) fn with_remaining_timeout(global: &GlobalArgs, client: &Client, started: Instant) -> Client {
+    with_timeout(global, client, global.timeout.saturating_sub(started.elapsed()).max(OPERATION_TIMEOUT_MIN))
 }
 
 /// Returns a client that runs up to `in_flight` operations concurrently, each with the full `--timeout`.

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::BACKOFF;
-use crate::attempt::{AttemptOutcome, classify_admin_response};
+use crate::attempt::{AttemptOutcome, classify_admin_reply};
 use crate::client::{Client, deadline_after};
 use crate::controller::{self, QueryCall};
 use crate::error::ClientError;
@@ -415,7 +415,7 @@ impl Admin {
             // This refusal is definite even after a lost attempt. The retry has `maybe_duplicate` set, so the
             // controller caches the refusal and also refuses the lost attempt if it arrives late.
             Some(Code::Refused) => AttemptOutcome::Done(reply),
-            _ => classify_admin_response(reply.response.clone(), reply),
+            _ => classify_admin_reply(reply),
         };
         Ok(LeaderCall { classify, ..call }.run(&self.client).await?.response.unwrap_or_default())
     }
@@ -477,8 +477,7 @@ impl Admin {
 
     fn commit(&self, call: LeaderCall<AdminResponse>) -> BoxFuture<'_, Result<AdminResult, ClientError>> {
         Box::pin(async move {
-            let classify = |reply: AdminResponse| classify_admin_response(reply.response.clone(), reply);
-            let reply = LeaderCall { classify, ..call }.run(&self.client).await?;
+            let reply = LeaderCall { classify: classify_admin_reply, ..call }.run(&self.client).await?;
             self.client.context().topology.refresh_needed.notify_one();
             Ok(reply.response.unwrap_or_default().into())
         })

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{self, LeaderHint};
+use flotilla_proto::ctrl_v1::{self, AdminResponse, LeaderHint};
 use flotilla_proto::kv_v1::{Code, Hint, Reply};
 
 use crate::endpoint_error::EndpointError;
@@ -114,7 +114,12 @@ pub fn classify_reply(reply: Reply) -> AttemptOutcome<Reply> {
     }
 }
 
-/// Classifies the controller's `reply` to a command, by the `response` that it contains.
+/// Classifies the controller's reply to a command.
+pub fn classify_admin_reply(reply: AdminResponse) -> AttemptOutcome<AdminResponse> {
+    classify_admin_response(reply.response.clone(), reply)
+}
+
+/// Classifies a `reply` of any type by the controller's `response` that it contains.
 pub fn classify_admin_response<T>(response: Option<ctrl_v1::Response>, reply: T) -> AttemptOutcome<T> {
     let Some(response) = response else {
         return AttemptOutcome::Unknown { reason: "the reply has neither a result nor a leader".to_owned() };

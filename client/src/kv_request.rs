@@ -41,7 +41,7 @@ impl RetryableRequest for CommandCall<'_> {
         describe(&self.op)
     }
 
-    fn replication_time(&self) -> Duration {
+    fn extra_time(&self) -> Duration {
         let is_slow = self.has_slow_participant.load(Ordering::Relaxed);
         let read_bytes = if is_slow { TXN_BYTES_MAX } else { 0 };
         progress::allowance((prost::Message::encoded_len(&self.op) + read_bytes) as u64)

@@ -25,7 +25,7 @@ type SendAttempt<R> = Box<dyn Fn(RpcClient, &AttemptTarget) -> RpcFuture<R> + Se
 
 /// A request that is sent again until the leader answers or the client's timeout has passed.
 ///
-/// An attempt without a response is repeated too, so a write must be idempotent or carry a request id.
+/// An attempt without a response is repeated too, so a write must be safe to repeat or carry a request id.
 pub struct LeaderCall<R> {
     /// Names the request in errors, for example `the drain of node 3`.
     pub description: String,
@@ -102,7 +102,7 @@ impl<R: Redirect> RetryableRequest for LeaderCall<R> {
         self.description.clone()
     }
 
-    fn replication_time(&self) -> Duration {
+    fn extra_time(&self) -> Duration {
         self.work_time
     }
 

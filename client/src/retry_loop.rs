@@ -25,8 +25,8 @@ pub(crate) trait RetryableRequest: Sync {
     /// Describes the request for error messages, for example `put "key"`.
     fn describe(&self) -> String;
 
-    /// Returns the extra time that each attempt gets, in which the node passes the request on to other nodes.
-    fn replication_time(&self) -> Duration {
+    /// Returns the extra time that each attempt gets for slow work, such as replicating a large request.
+    fn extra_time(&self) -> Duration {
         Duration::ZERO
     }
 
@@ -46,12 +46,12 @@ pub(crate) async fn call_with_retry<E: RetryableRequest>(
 ) -> Result<E::Response, ClientError> {
     let mut retry = RetryState::new(context, options);
     while let Some(mut target) = retry.next_target().await {
-        target.deadline = target.limit.min(target.deadline + request.replication_time());
+        target.deadline = target.limit.min(target.deadline + request.extra_time());
         let outcome = request.attempt(context, &target).await;
         if let Some(result) = retry.on_outcome(&target, outcome, &|| request.describe()) {
             return result;
         }
-        retry.exclude_transfer_time(&target, request.replication_time());
+        retry.exclude_transfer_time(&target, request.extra_time());
     }
     Err(retry.into_error(request.describe()))
 }

@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-pub use crate::attempt::{AttemptOutcome, classify_admin_response, classify_reply};
+pub use crate::attempt::{AttemptOutcome, classify_admin_reply, classify_admin_response, classify_reply};
 pub use crate::leader_call::LeaderCall;
 pub use crate::retry::AttemptTarget;
 

@@ -1,6 +1,6 @@
 //! Sends the requests of `MigrationService` to the controller's leader.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use flotilla_client::Client;
@@ -74,7 +74,7 @@ impl MigrationClient {
     /// # Errors
     /// Fails with exit code 3 if no leader responds within the timeout.
     pub async fn read<R: Redirect>(&self, request: impl Unary<Response = R>) -> Result<R> {
-        self.run(LeaderCall::read("the query for the state of backups", request)).await
+        self.run(LeaderCall::read("the query for backups and migrations", request)).await
     }
 
     /// Runs the checks that precede a backup.
@@ -88,6 +88,8 @@ impl MigrationClient {
 
     /// Sends a change, which `description` names in errors, and returns the response that accepts it.
     ///
+    /// `Cancel` and `Forget` have no request id. If their response is lost, the retry finds nothing to do.
+    ///
     /// # Errors
     /// Fails like [`Self::read`], after which the change may still take effect, or like [`ensure_accepted`].
     pub async fn change(
@@ -100,8 +102,10 @@ impl MigrationClient {
     }
 
     async fn run<R: Redirect>(&self, call: LeaderCall<R>) -> Result<R> {
+        let started = Instant::now();
         let connect = || Box::pin(connect::for_many_operations(&self.global, 1));
-        Ok(call.run(self.client.get_or_try_init(connect).await?).await?)
+        let client = self.client.get_or_try_init(connect).await?;
+        Ok(call.run(&connect::with_remaining_timeout(&self.global, client, started)).await?)
     }
 }
 

@@ -85,3 +85,65 @@ fn node_status(status: &GetStatusResponse, address: &str) -> Value {
         "replicas": status.replicas,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use flotilla_proto::kv_v1::{DiskStatus, GroupStatus, ReplicaStatus, ShardPhase, ShardStatus};
+
+    use super::*;
+
+    #[track_caller]
+    fn assert_fields(object: &Value, expected: &str) {
+        let mut expected: Vec<&str> = expected.split(' ').collect();
+        expected.sort_unstable();
+        let mut found: Vec<&str> = object.as_object().unwrap().keys().map(String::as_str).collect();
+        found.sort_unstable();
+        assert_eq!(found, expected);
+    }
+
+    /// Scripts depend on these names, so a new field of a message must be either skipped or added here.
+    #[test]
+    fn derived_json_has_exactly_the_released_fields() {
+        let shard = ShardStatus {
+            phase: ShardPhase::BePulling.into(),
+            moving: Some(Default::default()),
+            oldest_intent: Some(Default::default()),
+            ..Default::default()
+        };
+        let replica = json!(ReplicaStatus {
+            members: vec![Default::default()],
+            moves: vec![Default::default()],
+            group: Some(GroupStatus { shards: vec![shard], ..Default::default() }),
+            ..Default::default()
+        });
+        let shard = &replica["group"]["shards"][0];
+        let disk = json!(DiskStatus { scrub: Some(Default::default()), ..Default::default() });
+        assert_eq!(shard["phase"], "BE_PULLING");
+        assert_fields(
+            &replica,
+            "gid incarnation member role has_quorum quorum_missing_ms hibernating change_ms term \
+             leader_member leader_node applied committed last_log snapshot purged storage_bytes members \
+             group last_error moves",
+        );
+        assert_fields(&replica["members"][0], "member node peer_address voter silent_ms lag");
+        assert_fields(
+            &replica["moves"][0],
+            "shard config bytes bytes_per_second retries failing_ms last_error pause_ms from \
+             bytes_remaining step eta_ms started_ms elapsed_ms finished throttled_ms",
+        );
+        assert_fields(&replica["group"], "config settled pending_source_gcs shards");
+        assert_fields(
+            shard,
+            "shard phase config keys bytes sessions time_ms id_time_ms version moving intents \
+             oldest_intent decisions feed_events",
+        );
+        assert_fields(&shard["moving"], "peer config bytes_done bytes_remaining step");
+        assert_fields(&shard["oldest_intent"], "primary prepared_at_ms keys");
+        assert_fields(
+            &disk,
+            "state state_ms stalled_ms write_median_ms total_bytes free_bytes reserved_bytes \
+             free_bytes_min shortfall_bytes refused_snapshot_bytes scrub",
+        );
+        assert_fields(&disk["scrub"], "running_bytes finished_ago_ms bytes error corrupt");
+    }
+}

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use flotilla_client::rpc::{AttemptOutcome, LeaderCall, classify_admin_response, classify_reply};
+use flotilla_client::rpc::{AttemptOutcome, LeaderCall, classify_admin_reply, classify_reply};
 use flotilla_client::{Admin, ClientError};
-use flotilla_proto::ctrl_v1::{self, AdminResponse};
+use flotilla_proto::ctrl_v1;
 use flotilla_proto::kv_v1::{ResetClockRequest, ResetClockResponse};
 use flotilla_types::{GroupId, ShardId};
 use futures::future::BoxFuture;
@@ -52,8 +52,7 @@ async fn reset_controller(admin: &Admin) -> Result<Duration, ClientError> {
     let call = LeaderCall::write_with("the clock reset", move |node, _| {
         node.call(ctrl_v1::ResetClockRequest { clock_ms: clock.now_ms() })
     });
-    let classify = |reply: AdminResponse| classify_admin_response(reply.response.clone(), reply);
-    let reply = LeaderCall { classify, ..call }.run(admin.client()).await?;
+    let reply = LeaderCall { classify: classify_admin_reply, ..call }.run(admin.client()).await?;
     Ok(Duration::from_millis(reply.response.unwrap_or_default().count))
 }
 
