@@ -161,7 +161,7 @@ impl<M: StateMachine> Replica<M> {
         let mut sst = None;
         for (entry, _) in entries.iter().take_while(|_| meter.bytes() < BATCH_WORK_BYTES_MAX) {
             if !self.allows_gaps {
-                // Skipping an entry would make this replica diverge silently and permanently.
+                check_order(&applied, entry.log_id.index)?;
                 invariants::entries_follow(applied.last, [entry.log_id]).map_err(EngineError::corrupt)?;
             }
             assert!(sst.is_none(), "an entry with an SST must end its apply batch");
@@ -229,6 +229,17 @@ impl<M: StateMachine> Replica<M> {
         self.actions_changed.send_if_modified(|()| !has_same_actions);
         self.gc_trigger.send_if_modified(|(_, current)| std::mem::replace(current, gc_epoch) != gc_epoch);
         Ok(replies)
+    }
+}
+
+/// Checks that `index` is the next entry to apply. Skipping an entry would make this replica diverge silently
+/// and permanently.
+fn check_order(applied: &AppliedPosition, index: u64) -> Result<(), EngineError> {
+    match crate::log::replica_log::next_index(&applied.last) {
+        next_index if next_index == index => Ok(()),
+        next_index => Err(EngineError::corrupt(format!(
+            "apply found a gap: entry {index} arrived, expected entry {next_index}"
+        ))),
     }
 }
 
