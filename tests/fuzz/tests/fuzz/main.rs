@@ -69,8 +69,9 @@ fn wire_corpus_replays() {
 #[test]
 fn wire_target_covers_every_rpc_message() {
     // A type's name is the path of its definition, not that of its re-export.
-    let exported =
-        |name: &str| name.replace("flotilla_messages", "flotilla_proto").replace("::generated", "_v1");
+    let exported = |name: &str| {
+        name.replace("flotilla_messages::generated", "flotilla_proto").replace("::v1::", "_v1::")
+    };
     let names: Vec<String> = fuzz::wire::MESSAGES.iter().map(|kind| exported((kind.name)())).collect();
     let expected = rpc_methods::methods().into_iter().flat_map(|method| method.messages);
     let missing: Vec<String> =
