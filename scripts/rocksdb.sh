@@ -19,7 +19,7 @@ readonly UNIT_MEMORY_MIB=2560
 # Flotilla calls nothing in these files. Other files refer to them, but only in functions that the linker discards.
 readonly UNUSED='^(tools/|test_util/transaction|db/(repair|experimental)|table/sst_file_(dumper|reader)|'\
 'utilities/(agg_merge|backup|blob_db|cache_dump|cassandra|debug|env_mirror|fault_injection|option_change|'\
-'persistent_cache|secondary_index|simulator_cache|sorted_run_builder|trace|transactions|ttl))'
+'persistent_cache|secondary_index|simulator_cache|sorted_run_builder|transactions/(lock|optimistic|pessimistic|transaction|write)))'
 
 log() { echo "rocksdb: $*" >&2; }
 
