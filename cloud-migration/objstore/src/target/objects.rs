@@ -47,7 +47,7 @@ impl Target {
                 check_length(key, (bytes.len() + chunk.len()) as u64)?;
                 bytes.extend_from_slice(&chunk);
             }
-            Ok(bytes.into())
+            Ok::<_, ObjstoreError>(bytes.into())
         };
         Box::pin(async move { self.keys.decrypt(key, self.retries.run(read).await?).await })
     }
