@@ -11,12 +11,13 @@ use flotilla_client::{
     CasResult, Client, ClientOptions, Expected, Scan, ScanOptions, ScanRange, ScannedKey, VersionedValue,
     WriteResult,
 };
+use flotilla_dump::escape;
 use flotilla_types::limits::VALUE_BYTES_MAX;
 use serde_json::{Map, Value, json};
 
 use crate::GlobalArgs;
 use crate::output::{self, abbreviate, put_bytes};
-use crate::{connect, duration, escape, exit};
+use crate::{connect, duration, exit};
 
 /// The key argument of a command.
 #[derive(clap::Args, Debug)]

@@ -35,7 +35,6 @@ mod down;
 pub mod duration;
 pub mod endpoints;
 mod env_vars;
-pub mod escape;
 pub mod exit;
 mod export;
 mod help;

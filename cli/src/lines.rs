@@ -20,11 +20,10 @@ use std::fmt;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use flotilla_dump::escape::{self, BYTE_ORDER_MARK, EscapeError};
 use flotilla_types::keys::{DATABASE_PREFIX_BYTES, DATABASES, RESERVED_MESSAGE, is_reserved};
 use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
-
-use crate::escape::{self, BYTE_ORDER_MARK, EscapeError};
 
 /// The first line of an export.
 pub const HEADER: &str = "# flotilla export, format 1";

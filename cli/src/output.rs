@@ -6,10 +6,9 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use anyhow::Result;
+use flotilla_dump::escape;
 use serde_json::{Map, Value};
 use tempfile::{NamedTempFile, PersistError};
-
-use crate::escape;
 
 /// A failed write to stdout. It has its own type because a broken pipe on stdout only means that the reader
 /// has seen enough, whereas a broken pipe anywhere else is a failure.

@@ -9,11 +9,12 @@ use std::ffi::OsString;
 use anyhow::Result;
 use bytes::Bytes;
 use flotilla_client::{Expected, OpResult, Ops, Txn, TxnResult};
+use flotilla_dump::escape;
 use serde_json::{Map, Value, json};
 
 use crate::data::{IdempotencyArgs, argument_bytes, read_value};
 use crate::output::{self, abbreviate, put_bytes};
-use crate::{GlobalArgs, duration, escape, exit};
+use crate::{GlobalArgs, duration, exit};
 
 const AFTER_HELP: &str = "\
 Syntax:

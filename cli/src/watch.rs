@@ -9,12 +9,13 @@ use bytes::Bytes;
 use flotilla_client::{
     ClientError, ScanRange, ShardId, ValueType, Watch, WatchCursor, WatchEventKind, WatchItem, WatchOptions,
 };
+use flotilla_dump::escape;
 use futures::FutureExt;
 use serde_json::Map;
 
 use crate::data::argument_bytes;
 use crate::output::{self, put_bytes};
-use crate::{GlobalArgs, connect, escape, exit};
+use crate::{GlobalArgs, connect, exit};
 
 /// The maximum number of items that are handled before the cursor file is written again.
 const ITEMS_PER_SAVE_MAX: usize = 1000;

@@ -17,8 +17,8 @@ use bytes::Bytes;
 pub use self::connection::Connection;
 pub use self::reader::Reader;
 pub use self::writer::Writer;
-use crate::escape;
 use crate::lines::RedisCommand;
+use flotilla_dump::escape;
 
 /// The receiver of a [`Reader`]'s commands.
 pub trait Sink {

@@ -25,7 +25,8 @@
 //! * A prefix without a manifest is not a dump.
 //!
 //! The crate works on the caller's [`std::io::Read`] and [`std::io::Write`]. `flotilla-objstore` transfers
-//! the files, and `flotilla-shardkv` interprets the rows.
+//! the files, and `flotilla-shardkv` interprets the rows. [`escape`] is for the other dump format, the lines
+//! of `flotilla export`.
 //!
 //! This crate is optimised, and most of its users are not. Generic code is compiled with its user, so work
 //! that is done for each row or byte must be behind a function without type parameters.
@@ -35,6 +36,7 @@ mod chain;
 mod cipher;
 mod digest;
 mod error;
+pub mod escape;
 mod footer;
 mod header;
 mod index;

@@ -1,7 +1,8 @@
 //! Fuzzes the parsers for command-line values: endpoints, durations, group specs, escaped bytes and ids. It
 //! also fuzzes the parser for the JSON of `POST /v1/txn`.
 
-use flotilla_cli::{duration, endpoints, escape, parse_group_spec};
+use flotilla_cli::{duration, endpoints, parse_group_spec};
+use flotilla_dump::escape;
 use flotilla_types::{ClusterId, NodeId};
 
 /// Runs one input: a byte that selects the parser, followed by the text. An input that starts with `{`

@@ -12,7 +12,7 @@ use std::fmt;
 use hex::FromHex;
 
 /// The byte order mark of UTF-8. `import` drops it from the start of a line, unless it is escaped.
-pub(crate) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// An invalid escape sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,7 +49,7 @@ pub fn escape(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Appends the escaped form of `bytes` to `text`.
-pub(crate) fn escape_to(text: &mut Vec<u8>, bytes: &[u8]) {
+pub fn escape_to(text: &mut Vec<u8>, bytes: &[u8]) {
     let rest = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
     bytes[..bytes.len() - rest.len()].iter().for_each(|byte| push_hex(text, *byte));
     for chunk in rest.utf8_chunks() {
@@ -63,14 +63,14 @@ pub(crate) fn escape_to(text: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// Returns the line that has the escaped `fields`, separated by tabs.
-pub(crate) fn line(fields: &[&[u8]]) -> Vec<u8> {
+pub fn line(fields: &[&[u8]]) -> Vec<u8> {
     let mut text = Vec::new();
     line_to(&mut text, fields);
     text
 }
 
 /// Appends [`line()`] to `text`.
-pub(crate) fn line_to(text: &mut Vec<u8>, fields: &[&[u8]]) {
+pub fn line_to(text: &mut Vec<u8>, fields: &[&[u8]]) {
     for (index, field) in fields.iter().enumerate() {
         text.extend((index > 0).then_some(b'\t'));
         escape_to(text, field);
