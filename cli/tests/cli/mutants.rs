@@ -7,6 +7,7 @@ fn has_symbol(binary: &str, name: &str) -> bool {
     binary.contains(&format!("14flotilla_types7mutants{}{name}", name.len()))
 }
 
+// The simulator's tests check that its binary has the symbol.
 #[test]
 fn binary_lacks_the_function_that_injects_a_bug() {
     let binary = std::fs::read(env!("CARGO_BIN_EXE_flotilla")).expect("the binary is readable");

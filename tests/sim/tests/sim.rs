@@ -140,3 +140,10 @@ fn assert_seeds_reach(seeds: RangeInclusive<u64>, flags: &str, names: &[&str]) {
         assert!(counts.get(*name) > Some(&0), "no seed reached {name}: {counts:?}");
     }
 }
+
+/// The command line's tests rely on the absence of this symbol from `flotilla`.
+#[test]
+fn binary_has_a_symbol_for_the_function_that_injects_a_bug() {
+    let binary = std::fs::read(env!("CARGO_BIN_EXE_flotilla-sim")).expect("the binary is readable");
+    assert!(String::from_utf8_lossy(&binary).contains("14flotilla_types7mutants6inject"));
+}

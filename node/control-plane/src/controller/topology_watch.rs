@@ -94,13 +94,8 @@ impl TopologyWatcher {
 
     async fn watch_remote(&self, address_index: usize) -> NextSource {
         let own_address = &self.context.identity.peer_address;
-        let addresses: Vec<_> = self
-            .context
-            .controller
-            .addresses()
-            .into_iter()
-            .filter(|address| address != own_address)
-            .collect();
+        let mut addresses = self.context.controller.addresses();
+        addresses.retain(|address| address != own_address);
         let Some(address) = addresses.get(address_index % addresses.len().max(1)) else {
             return NextSource::Another;
         };
@@ -155,13 +150,10 @@ impl TopologyWatcher {
     // Resolves when the controller's leader is neither the watched node nor this one. The client learns the
     // leader's address from sending heartbeats.
     async fn wait_for_other_leader(&self, watched: &str) {
+        let NodeContext { controller, identity, .. } = &*self.context;
         loop {
             sleep(POLL_INTERVAL).await;
-            if self
-                .context
-                .controller
-                .leader()
-                .is_some_and(|leader| leader != watched && leader != self.context.identity.peer_address)
+            if controller.leader().is_some_and(|leader| leader != watched && leader != identity.peer_address)
             {
                 return;
             }

@@ -170,14 +170,8 @@ impl ReplicaManager {
     // registry may still list it, for example after a power failure.
     fn is_destroyed(&self, replica: ReplicaId) -> bool {
         // Skip the disk read for a running replica. A read error would mark it as failed permanently.
-        if self
-            .context
-            .replicas
-            .running
-            .read()
-            .get(&replica.gid)
-            .is_some_and(|running| running.replica == replica)
-        {
+        let replicas = &self.context.replicas;
+        if replicas.running.read().get(&replica.gid).is_some_and(|running| running.replica == replica) {
             return false;
         }
         let destroyed = self.context.store.is_destroyed(replica);
@@ -227,14 +221,8 @@ impl ReplicaManager {
             let gid = replica.gid.get();
             let reason = error_chain(&error);
             // The manager retries for as long as the error lasts, so only a new error is logged.
-            if self
-                .context
-                .replicas
-                .errors
-                .borrow()
-                .get(&replica.gid)
-                .is_none_or(|known| known.reason != reason)
-            {
+            let replicas = &self.context.replicas;
+            if replicas.errors.borrow().get(&replica.gid).is_none_or(|known| known.reason != reason) {
                 let group = flotilla_proto::format::group(gid);
                 error!(
                     event = "replica_open_failed",
