@@ -8,9 +8,9 @@
 //! # end of flotilla export
 //! ```
 //!
-//! Keys and values are escaped as in [`super::escape`]. The first and last line have no tab, so no key can be
-//! mistaken for them, and they show whether an export was cut short. Redis collections, and the keys of
-//! databases 1 to 15, are written as the commands that rebuild them.
+//! Keys and values are escaped as in [`flotilla_dump::escape`]. The first and last line have no tab, so no
+//! key can be mistaken for them, and they show whether an export was cut short. Redis collections, and the
+//! keys of databases 1 to 15, are written as the commands that rebuild them.
 //!
 //! A file from another tool has neither line, and does not say what its backslashes and quotes mean. The
 //! reader never guesses: it refuses a line that can be read in two ways, unless the user names the

@@ -62,7 +62,7 @@ impl JobOwner {
     /// Proposes a command for the job, fenced by this owner's epoch.
     ///
     /// # Errors
-    /// Fails like [`JobClient::propose`].
+    /// Fails like `JobClient::propose`.
     pub async fn propose(&self, kind: Kind) -> Result<ChangeResponse, JobRpcError> {
         self.context.job_client.propose(Command { id: self.id, epoch: self.epoch, kind: Some(kind) }).await
     }

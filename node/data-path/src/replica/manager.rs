@@ -45,7 +45,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Creates the task that runs beside a controller replica for as long as that replica is open.
 pub type ControllerTask = Box<dyn Fn(Group<ShardCtrler>) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// Opens replicas, starts their tasks, and enters them in [`Replicas`].
+/// Opens replicas, starts their tasks, and enters them in [`super::Replicas`].
 pub(crate) struct ReplicaManager {
     pub context: Arc<NodeContext>,
     pub commands: CommandHandler,
