@@ -166,8 +166,8 @@ class Contention(unittest.TestCase):
             with looping(1, rename):
                 for _ in range(reads):
                     self.assertEqual(len(client.keys("?:*")), 1)
-                    # Each of the four shards may have the renamed key when it is read.
-                    self.assertIn(client.dbsize(), range(1200, 1205))
+                    # Each of the 256 shards may have the renamed key when it is read.
+                    self.assertIn(client.dbsize(), range(1200, 1201 + 256))
                 client.flushdb()
             self.assertEqual(client.dbsize(), 0)
 
