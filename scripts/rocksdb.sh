@@ -16,10 +16,6 @@ readonly LEVEL=${1:-1}
 read -r -a compiler <<<"${CXX:-c++}"
 readonly UNITS=8
 readonly UNIT_MEMORY_MIB=2560
-# Flotilla calls nothing in these files. Other files refer to them, but only in functions that the linker discards.
-readonly UNUSED='^(tools/|test_util/transaction|db/(repair|experimental)|table/sst_file_(dumper|reader)|'\
-'utilities/(agg_merge|backup|blob_db|cache_dump|cassandra|debug|env_mirror|fault_injection|option_change|'\
-'persistent_cache|secondary_index|simulator_cache|sorted_run_builder|transactions/(lock|optimistic|pessimistic|transaction|write)))'
 
 log() { echo "rocksdb: $*" >&2; }
 
@@ -62,7 +58,6 @@ write_units() {
     local files index
     read -r -a files <<<"$(sed 's|^util/build_version|build_version|' "$1/rocksdb_lib_sources.txt" | tr '\n' ' ')"
     for index in "${!files[@]}"; do
-        [[ ! ${files[index]} =~ $UNUSED ]] || continue
         echo "#include \"${files[index]}\"" >>"$work/unit$((index * UNITS / ${#files[@]} + 1)).cc"
     done
 }
@@ -93,7 +88,7 @@ compile() {
 cache=${FLOTILLA_CACHE:-$HOME/.cache/flotilla}
 [[ $cache == /* ]] || cache=$PWD/$cache
 version=$(locked_version librocksdb-sys)
-inputs="$version $(locked_version lz4-sys) $(locked_version zstd-sys) ${flags[*]} $UNUSED"
+inputs="$version $(locked_version lz4-sys) $(locked_version zstd-sys) ${flags[*]}"
 inputs+=" $("${compiler[@]}" -dumpversion)"
 dir="$cache/rocksdb-${version#*+}-O$LEVEL-$(cksum <<<"$inputs" | cut -d ' ' -f 1)"
 [ -e "$dir/librocksdb.a" ] || compile "$dir"
