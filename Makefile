@@ -51,9 +51,11 @@ up: build ## build, start a three-node cluster on this host, and print some comm
 	@$(FLOTILLA) up --detach $(FLAGS)
 
 down: ## stop that cluster gracefully; its data is kept
-	@if [ -x $(FLOTILLA) ]; then $(FLOTILLA) down $(FLAGS); else \
+	@if [ -x $(FLOTILLA) ]; then $(FLOTILLA) down $(FLAGS); elif [ -e .flotilla/node-1/pid ]; then \
+		echo "$(FLOTILLA) is not built: run make build, and then make down again"; exit 1; else \
 		echo "$(FLOTILLA) is not built; there is no cluster to stop"; fi
 
+build: export DISK_GB_MIN := 3
 build: bootstrap ## build the flotilla binary
 	@$(BUILD) --bin flotilla
 

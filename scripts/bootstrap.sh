@@ -10,8 +10,9 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-# What `make up` and `make test` write together: the build, RocksDB, and the files of running tests.
-readonly DISK_GB_MIN=8
+# What the build and the tests write together: 0.7 GB of sources, 2.4 GB of compiled code, and the files of running
+# tests. A target that needs less sets this lower. Whatever is built already counts towards it.
+readonly DISK_GB_MIN=${DISK_GB_MIN:-5}
 
 log() { echo "bootstrap: $*" >&2; }
 
@@ -63,7 +64,7 @@ check_disk() {
     [ "$free_kb" -lt "$needed_kb" ] || return 0
     [ ! -d "$target/debug" ] || built_kb=$(du -sk "$target/debug" | cut -f 1)
     [ $((free_kb + built_kb)) -ge "$needed_kb" ] ||
-        fail "$((free_kb / 1024)) MB are free under $dir, but the build and the tests need" \
+        fail "$((free_kb / 1024)) MB are free under $dir, but this target needs" \
             "$(((needed_kb - built_kb) / 1024)) MB. Free some space, or set CARGO_TARGET_DIR to a directory on another disk."
 }
 

@@ -10,6 +10,7 @@
 //!
 //! Each scanner has a negative test: a fixture that it must reject.
 
+mod bootstrap;
 mod dependencies;
 mod events;
 mod pages;
