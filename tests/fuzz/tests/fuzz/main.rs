@@ -69,8 +69,9 @@ fn wire_corpus_replays() {
 #[test]
 fn wire_target_covers_every_rpc_message() {
     // A type's name is the path of its definition, not that of its re-export.
-    let exported = |name: &str| {
-        name.replace("flotilla_messages::generated", "flotilla_proto").replace("::v1::", "_v1::")
+    let exported = |name: &str| match name.strip_prefix("flotilla_messages::generated::") {
+        Some(path) => format!("flotilla_proto::{}", path.replace("::v1", "_v1")),
+        None => name.to_owned(),
     };
     let names: Vec<String> = fuzz::wire::MESSAGES.iter().map(|kind| exported((kind.name)())).collect();
     let expected = rpc_methods::methods().into_iter().flat_map(|method| method.messages);
