@@ -124,7 +124,7 @@ struct Reconciler<M: StateMachine> {
 
 /// Executes the state machine's actions whenever this replica is the leader. Runs until the group stops.
 ///
-/// `recheck` is the node's [safety net](super::recheck).
+/// `recheck` is the node's safety net against a missed event.
 pub async fn reconcile<M: StateMachine>(
     group: Group<M>,
     executor: Arc<dyn ActionExecutor<M>>,
