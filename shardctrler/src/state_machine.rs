@@ -67,6 +67,11 @@ impl ShardCtrler {
         &self.latest_config
     }
 
+    /// Returns whether an operator has moved the shard to its group, and has not released it since.
+    pub fn is_pinned(&self, _shard: u32) -> bool {
+        false
+    }
+
     /// Returns the successor of the latest config, with `shards` as its assignment.
     pub(crate) fn next_config(&self, shards: Vec<u64>) -> ShardConfig {
         ShardConfig { num: self.counters.config + 1, shards, cluster_version: self.cluster_version() }

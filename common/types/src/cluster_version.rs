@@ -9,8 +9,11 @@ use crate::EngineError;
 /// The cluster version of the first release.
 pub const FIRST: u32 = 1;
 
+/// The cluster version of release 0.2.0.
+pub const SECOND: u32 = 2;
+
 /// The cluster versions of this build: the previous release's and its own.
-pub const SUPPORTED: SupportedVersions = SupportedVersions { min: 1, max: 1 };
+pub const SUPPORTED: SupportedVersions = SupportedVersions { min: FIRST, max: SECOND };
 
 /// The cluster versions at which a build can be a member of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

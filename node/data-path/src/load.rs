@@ -193,6 +193,7 @@ fn build_report(id: ReplicaId, shards: &[ShardStatus], loads: &LoadTracker) -> G
         shard: shard.shard,
         bytes: shard.bytes,
         milli_ops: (rate * 1000.0) as u64,
+        milli_cost: 0,
     });
     GroupLoadReport { gid: id.gid.get(), incarnation: id.incarnation.get(), shards: shards.collect() }
 }

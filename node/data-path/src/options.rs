@@ -125,6 +125,12 @@ pub struct NodeSettings {
     /// The default of the cluster setting `balance-replicas-after`.
     #[serde(skip)]
     pub balance_replicas_after_ms: u64,
+    /// The difference in traffic, in reads of small keys per second, that is too small to move shards for.
+    #[serde(skip)]
+    pub balance_traffic_min: u64,
+    /// The difference in size that is too small to move shards for automatically.
+    #[serde(skip)]
+    pub balance_bytes_min: u64,
     /// The memory that the node sizes its caches and queues for. With 0, `flotilla node` uses the limit of
     /// its container or the memory of its host.
     pub memory_limit_bytes: usize,
@@ -185,6 +191,8 @@ impl Default for NodeSettings {
             replica_changes_max: cluster::REPLICA_CHANGES_MAX_DEFAULT,
             balance_leaders_after_ms: cluster::BALANCE_LEADERS_AFTER_MS_DEFAULT,
             balance_replicas_after_ms: cluster::BALANCE_REPLICAS_AFTER_MS_DEFAULT,
+            balance_traffic_min: 200,
+            balance_bytes_min: 32 * 1024 * 1024,
             memory_limit_bytes: 0,
             open_files_limit: None,
             block_cache_bytes: 0,

@@ -63,6 +63,7 @@ impl HeartbeatSender {
             disk_low: self.context.store.space().pressure() != DiskPressure::None,
             stopped_gids: replicas.errors().keys().map(|gid| gid.get()).collect(),
             diverged_gids: replicas.diverged_gids(),
+            usage: None,
         }
     }
 }

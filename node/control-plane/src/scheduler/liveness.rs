@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{GroupRecord, NodeHeartbeat, node_heartbeat};
+use flotilla_proto::ctrl_v1::{GroupRecord, NodeHeartbeat, NodeUsage, node_heartbeat};
 use flotilla_raft_store::LEADER_LAG_MAX;
 use flotilla_shardctrler::leader_balance::{GroupLeader, LeaderTransfer};
 use flotilla_shardctrler::placement::Health;
@@ -159,6 +159,11 @@ impl Liveness {
     /// Returns whether the node reports that its disk is low on space.
     pub fn is_disk_low(&self, node: u64) -> bool {
         self.0.lock().live_heartbeat(node).is_some_and(|heartbeat| heartbeat.disk_low)
+    }
+
+    /// Returns the node's use of its resources, if it is alive and reports that.
+    pub fn usage(&self, node: u64) -> Option<NodeUsage> {
+        self.0.lock().live_heartbeat(node)?.usage
     }
 
     /// Returns the revision of the access rules in the node's latest heartbeat, however old that is.

@@ -175,6 +175,9 @@ impl Scheduler {
             auto_join: auto_join::assess(&self.liveness, &machine)
                 .map_or_else(String::new, |it| it.to_string()),
             balancing: self.balancing.lock().describe(),
+            shard_balancing: String::new(),
+            shard_balancing_is_manual: false,
+            hot_shards: Vec::new(),
             node_lost_after_ms: u64::try_from(policy.node_lost_after.as_millis()).unwrap_or(u64::MAX),
             replica_changes_max: u32::try_from(policy.replica_changes_max).unwrap_or(u32::MAX),
         }

@@ -194,6 +194,7 @@ mod tests {
                 shard: *shard,
                 bytes: 1,
                 milli_ops: *milli_ops,
+                milli_cost: 0,
             };
             let shards = shards.iter().map(load).collect();
             reports.record(vec![GroupLoadReport { gid: 7, incarnation, shards }]);

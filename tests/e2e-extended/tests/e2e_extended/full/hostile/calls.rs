@@ -194,7 +194,7 @@ fn gzipped_zeros() -> Vec<u8> {
 
 /// Sends load reports for groups that do not exist. A controller that stored them would need about 500 MB.
 async fn bogus_load_reports(address: &str) {
-    let shards = vec![ShardLoad { shard: 1, bytes: 0, milli_ops: 0 }; 50_000];
+    let shards = vec![ShardLoad { shard: 1, ..ShardLoad::default() }; 50_000];
     let headers = h2::grpc_headers("/flotilla.ctrl.v1.ShardCtrlerService/ReportLoads", &[]);
     for gid in (1000..1400).step_by(4) {
         let mut connection = RawConnection::handshake(address, &[]).await;
