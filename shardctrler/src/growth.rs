@@ -101,12 +101,7 @@ pub fn assess(
         blocker: None,
     };
     if growth.missing() > 0 {
-        let work = pending_operation(state)
-            .or_else(|| {
-                present(registry).find_map(|it| pending_repair(registry, it, &availability, &has_stopped))
-            })
-            .or_else(|| pending_moves(state));
-        growth.blocker = match work {
+        growth.blocker = match pending_work(state, &availability, has_stopped) {
             Some(work) => Some(format!("new groups wait because {work}")),
             // If one group can be placed, so can any number.
             None => place(state, 1, &availability).err(),
@@ -124,6 +119,22 @@ pub(crate) fn groups_per_node(registry: &Registry) -> usize {
 /// Returns the number of groups that `groups-per-node` asks for on `nodes` nodes, if none has left.
 pub(crate) fn full_target(registry: &Registry, nodes: usize) -> usize {
     (groups_per_node(registry) * nodes).min(registry.shards as usize).min(GROUPS_MAX)
+}
+
+/// Describes the work that comes before any shard move that the scheduler wants, if there is some.
+///
+/// `has_stopped` returns whether a group's replica on a node has stopped with an error.
+pub fn pending_work(
+    state: &ShardCtrler,
+    availability: impl Fn(u64) -> Availability,
+    has_stopped: impl Fn(&GroupRecord, u64) -> bool,
+) -> Option<String> {
+    let registry = state.registry();
+    pending_operation(state)
+        .or_else(|| {
+            present(registry).find_map(|it| pending_repair(registry, it, &availability, &has_stopped))
+        })
+        .or_else(|| pending_moves(state))
 }
 
 /// Describes a recovery, restore or backup that must not be disturbed by shard moves.

@@ -1,32 +1,72 @@
-//! Plans shard moves that balance the groups by data size and traffic, not only by shard count.
+//! Plans the shard moves that even out the groups' traffic and size, or that free a nearly full disk.
 //!
-//! A shard's weight is made of its share of the cluster's bytes (45%), its share of the operations (45%) and
-//! a constant per shard (10%). Operations count for less when the cluster is nearly idle. The planner
-//! greedily moves shards from the heaviest group to the lightest, until no group is too far above the average
-//! or no move would help.
+//! Traffic and size are two quantities, and one rule balances each of them. For a group above the average,
+//! the planner looks for the lowest *level* to which it can bring that group without lifting another one
+//! above it. It moves the largest shards that fit first, as MULTIFIT does (Coffman, Garey and Johnson, 1978).
 //!
-//! - **Termination.** After a move, the target is lighter than the source was by at least
-//!   `1 / MARGIN_DIVISOR` of the source's weight. Each move therefore lowers the sum of squares of the group
-//!   weights.
-//! - **No oscillation.** Planning starts when a group exceeds the average by more than the tolerance, and
-//!   stops at half the tolerance. With unchanged weights, an executed plan leaves nothing to plan. When
-//!   weights fluctuate by a few percent, no shard moves back and forth, and moves soon stop.
-//! - **Few moves.** The planner picks the heaviest shard that takes neither the source below the average nor
-//!   the target above it. If there is none, it picks the lightest shard beyond that bound, provided that
-//!   moving it helps.
-//! - **Determinism.** Arithmetic is on integers, and ties are broken by gid and shard number.
+//! - **No oscillation.** A group is relieved only if it exceeds that level by the tolerance, and no target
+//!   ends more than half the tolerance above it. To undo a move, measurements must change by the other half.
+//! - **Few moves.** Cold shards come last, and stay unless together they carry a quarter of the tolerance. A
+//!   group whose excess is one hot shard is left alone.
+//! - **The busiest group never gets busier,** except to free a disk. A move for traffic leaves its target
+//!   below the source. A move for size must not make its target a busy group, so it may swap two shards.
+//! - **Termination.** A step lowers one group and lifts others only below that group's former value. A step
+//!   for size never creates an excess of traffic.
 //!
-//! A plan is only a proposal. The scheduler executes a few moves at a time and then plans again.
+//! Arithmetic is on integers, and ties are broken by gid and shard number. A plan is only a proposal: the
+//! scheduler may execute its first moves, measure again and make another.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The measured size and traffic of a shard.
+/// What the planner knows about a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ShardUsage {
-    /// The total size of the keys and values.
+    /// The gid of its owner.
+    pub owner: u64,
+    /// The cost of its requests per unit of time.
+    pub traffic: u64,
+    /// Its size.
     pub bytes: u64,
-    /// Operations per 1000 seconds, as a decaying average.
-    pub milli_ops: u64,
+    /// Whether it must stay with its owner.
+    pub is_fixed: bool,
+}
+
+/// What the nodes of a group can bear.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Capacity {
+    /// The total size of the shards that the group may receive.
+    pub room_bytes: u64,
+    /// The total size of the shards that must leave it, because a disk is nearly full.
+    pub excess_bytes: u64,
+    /// Whether its leader has no CPU to spare. It then receives shards only to free a disk.
+    pub is_overloaded: bool,
+}
+
+impl Capacity {
+    /// The capacity of a group that can receive any shard.
+    pub const UNLIMITED: Self = Self { room_bytes: u64::MAX, excess_bytes: 0, is_overloaded: false };
+}
+
+/// The imbalance that is not worth a move: a percentage, but at least an absolute amount.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Tolerance {
+    /// The percentage, for both quantities.
+    pub percent: u64,
+    /// The amount of traffic, in the unit of [`ShardUsage::traffic`].
+    pub traffic_min: u64,
+    /// The size.
+    pub bytes_min: u64,
+}
+
+/// Why a shard moves.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Reason {
+    /// A disk of a group is nearly full.
+    Space,
+    /// A group has too much of the traffic.
+    Traffic,
+    /// A group has too much of the data.
+    Size,
 }
 
 /// One move of a plan.
@@ -38,208 +78,325 @@ pub struct PlannedMove {
     pub from: u64,
     /// The gid of the shard's new owner.
     pub to: u64,
-    /// The size of the shard, which is how much data the move copies.
-    pub bytes: u64,
+    /// Why it moves.
+    pub reason: Reason,
 }
 
-/// The range of the group weights, in thousandths of the average weight. 1000 is exactly average.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+/// The range of the groups' traffic and size, in thousandths of the average. 1000 is exactly average. A
+/// quantity of which every group has less than the tolerated amount does not count.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LoadSpread {
-    /// The weight of the heaviest group.
+    /// The highest value of either quantity.
     pub heaviest: u64,
-    /// The weight of the lightest group.
+    /// The lowest value of either quantity.
     pub lightest: u64,
 }
 
 /// A list of shard moves and their expected effect.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BalancePlan {
-    /// The moves in the order in which they were planned, which relieves the heaviest groups first.
+    /// The moves, the most urgent first. A shard appears at most once.
     pub moves: Vec<PlannedMove>,
     /// The spread before the moves.
     pub before: LoadSpread,
     /// The spread after all moves.
     pub after: LoadSpread,
+    /// The shards that alone have more traffic than a group should, the busiest first.
+    pub hot_shards: Vec<u32>,
 }
 
-/// The weight of the whole cluster. It is large so that integer division loses little precision.
-const TOTAL_WEIGHT: u128 = 1_000_000_000_000;
-/// The parts of the total weight for bytes, for operations and for the shard count.
-const BYTES_WEIGHT: u128 = TOTAL_WEIGHT * 45 / 100;
-const OPS_WEIGHT: u128 = TOTAL_WEIGHT * 45 / 100;
-const COUNT_WEIGHT: u128 = TOTAL_WEIGHT / 10;
-/// The average traffic per group (200 operations per second) below which the weight of operations is scaled
-/// down. Light traffic is not worth moving shards for.
-const IDLE_MILLI_OPS: u128 = 200_000;
-/// A move must leave the target lighter than the source was by `1 / MARGIN_DIVISOR`, so that the gain exceeds
-/// the measurement noise.
-const MARGIN_DIVISOR: u64 = 16;
+/// The indexes of the two quantities.
+const TRAFFIC: usize = 0;
+const BYTES: usize = 1;
+/// The most targets, and the most shards for each, that the search for one move tries. The first nearly always
+/// fits, so this only bounds the time for a search that fails.
+const CANDIDATES_MAX: usize = 16;
 
-/// Plans moves between the `live` groups if one exceeds the average weight by more than `tolerance_percent`.
-///
-/// `shards` holds each shard's owner and `loads` its usage, both indexed by shard. A missing usage counts as
-/// zero. Shards of groups that are not `Live` are ignored, because Leave reassigns those.
-pub fn plan(
-    shards: &[u64],
-    loads: &[ShardUsage],
-    live: &BTreeSet<u64>,
-    tolerance_percent: u64,
-) -> BalancePlan {
-    let weights = weights(shards.len(), live.len(), loads);
-    let mut balancer = Balancer::new(shards, &weights, live);
-    let before = balancer.spread();
-    let limit =
-        |percent: u64| balancer.average.saturating_add(balancer.average.saturating_mul(percent) / 100);
-    let start = limit(tolerance_percent);
-    let stop = limit(tolerance_percent / 2);
-    // Continue down to `stop` only if a move from a group above `start` is possible. An overloaded group that
-    // no move can relieve must not trigger moves between other groups.
-    let mut order: Vec<u32> = balancer.step(start).into_iter().collect();
-    while !order.is_empty()
-        && let Some(shard) = balancer.step(stop)
-    {
-        order.push(shard);
+/// Plans moves between `groups`, which are keyed by gid. `shards` is indexed by shard. Shards of other groups
+/// are ignored, because Leave has reassigned those.
+pub fn plan(shards: &[ShardUsage], groups: &BTreeMap<u64, Capacity>, tolerance: Tolerance) -> BalancePlan {
+    let mut planner = Planner::new(shards, groups, tolerance);
+    let before = planner.spread();
+    for (gid, capacity) in groups.iter().filter(|(_, capacity)| capacity.excess_bytes > 0) {
+        let level = planner.groups[gid].totals[BYTES].saturating_sub(capacity.excess_bytes);
+        // Every shard that leaves helps, even if the group does not reach the level.
+        while planner.groups[gid].totals[BYTES] > level && planner.move_one(Reason::Space, *gid, level) {}
     }
-    let moves = collect_moves(shards, loads, &balancer.owners, order);
-    BalancePlan { moves, before, after: balancer.spread() }
+    while planner.relieve_all(Reason::Traffic) || planner.relieve_all(Reason::Size) {}
+    BalancePlan {
+        moves: planner.net_moves(),
+        before,
+        after: planner.spread(),
+        hot_shards: planner.hot_shards(),
+    }
 }
 
-fn weights(shards: usize, groups: usize, loads: &[ShardUsage]) -> Vec<u64> {
-    let bytes: u128 = loads.iter().map(|load| u128::from(load.bytes)).sum();
-    let ops: u128 = loads.iter().map(|load| u128::from(load.milli_ops)).sum();
-    let ops = ops.max(IDLE_MILLI_OPS * groups as u128);
-    let share =
-        |scale: u128, part: u64, total: u128| (scale * u128::from(part)).checked_div(total).unwrap_or(0);
-    let weight = |index: usize| {
-        let load = loads.get(index).copied().unwrap_or_default();
-        let parts = share(BYTES_WEIGHT, load.bytes, bytes) + share(OPS_WEIGHT, load.milli_ops, ops);
-        u64::try_from(parts + COUNT_WEIGHT / shards as u128).unwrap_or(u64::MAX)
-    };
-    (0..shards).map(weight).collect()
+impl Reason {
+    fn quantity(self) -> usize {
+        if self == Self::Traffic { TRAFFIC } else { BYTES }
+    }
 }
 
-/// The working state of the planner.
-struct Balancer {
-    owners: Vec<u64>,
-    average: u64,
-    /// The groups as (weight, gid), except for the exhausted ones.
-    by_weight: BTreeSet<(u64, u64)>,
-    /// The groups, as (weight, gid), that have no shard whose move would help.
-    exhausted: BTreeSet<(u64, u64)>,
-    /// Each group's shards as (weight, shard).
-    shards_by_group: BTreeMap<u64, BTreeSet<(u64, u32)>>,
+impl Tolerance {
+    fn minimum(self, quantity: usize) -> u64 {
+        [self.traffic_min, self.bytes_min][quantity]
+    }
+
+    /// Returns the amount by which a group may exceed `level`.
+    fn above(self, quantity: usize, level: u64) -> u64 {
+        (level.saturating_mul(self.percent) / 100).max(self.minimum(quantity))
+    }
 }
 
-impl Balancer {
-    fn new(shards: &[u64], weights: &[u64], live: &BTreeSet<u64>) -> Self {
-        let mut owned: BTreeMap<u64, BTreeSet<(u64, u32)>> =
-            live.iter().map(|gid| (*gid, BTreeSet::new())).collect();
-        for ((gid, weight), shard) in shards.iter().zip(weights).zip(0..) {
-            if let Some(owned) = owned.get_mut(gid) {
-                owned.insert((*weight, shard));
+struct Group {
+    capacity: Capacity,
+    /// The size of the shards that the plan has moved to the group.
+    received_bytes: u64,
+    totals: [u64; 2],
+    /// For each quantity, the shards that may move, as (value, shard).
+    movable: [BTreeSet<(u64, u32)>; 2],
+}
+
+struct Planner<'a> {
+    shards: &'a [ShardUsage],
+    tolerance: Tolerance,
+    groups: BTreeMap<u64, Group>,
+    /// For each quantity, the groups as (total, gid).
+    order: [BTreeSet<(u64, u64)>; 2],
+    averages: [u64; 2],
+    /// The moves so far. A shard may appear more than once.
+    moves: Vec<PlannedMove>,
+}
+
+impl<'a> Planner<'a> {
+    fn new(shards: &'a [ShardUsage], capacities: &BTreeMap<u64, Capacity>, tolerance: Tolerance) -> Self {
+        let empty =
+            |capacity| Group { capacity, received_bytes: 0, totals: [0; 2], movable: Default::default() };
+        let groups = capacities.iter().map(|(gid, capacity)| (*gid, empty(*capacity))).collect();
+        let mut planner = Self {
+            shards,
+            tolerance,
+            groups,
+            order: Default::default(),
+            averages: [0; 2],
+            moves: Vec::new(),
+        };
+        for (usage, shard) in shards.iter().zip(0..) {
+            let values = planner.values(shard);
+            let Some(group) = planner.groups.get_mut(&usage.owner) else { continue };
+            for (quantity, value) in values.into_iter().enumerate() {
+                group.totals[quantity] += value;
+                group.movable[quantity].extend((!usage.is_fixed).then_some((value, shard)));
             }
         }
-        let sum = |owned: &BTreeSet<(u64, u32)>| owned.iter().map(|(weight, _)| weight).sum::<u64>();
-        let by_weight: BTreeSet<(u64, u64)> = owned.iter().map(|(gid, owned)| (sum(owned), *gid)).collect();
-        let total: u64 = by_weight.iter().map(|(weight, _)| weight).sum();
-        let average = total.checked_div(by_weight.len() as u64).unwrap_or(0);
-        Self {
-            owners: shards.to_vec(),
-            average,
-            by_weight,
-            exhausted: BTreeSet::new(),
-            shards_by_group: owned,
+        for quantity in [TRAFFIC, BYTES] {
+            let totals = planner.groups.iter().map(|(gid, group)| (group.totals[quantity], *gid));
+            planner.order[quantity] = totals.collect();
+            let sum: u64 = planner.order[quantity].iter().map(|(total, _)| total).sum();
+            planner.averages[quantity] = sum.div_ceil(capacities.len().max(1) as u64);
+        }
+        planner
+    }
+
+    /// Returns the shard's two quantities, limited so that no sum of them overflows.
+    fn values(&self, shard: u32) -> [u64; 2] {
+        let ShardUsage { traffic, bytes, .. } = self.shards[shard as usize];
+        [traffic, bytes].map(|value| value.min(u64::MAX / 4 / self.shards.len() as u64))
+    }
+
+    /// Relieves every group that needs it, the heaviest first. Returns whether a shard has moved.
+    fn relieve_all(&mut self, reason: Reason) -> bool {
+        let planned = self.moves.len();
+        let sources: Vec<u64> = self.order[reason.quantity()].iter().rev().map(|(_, gid)| *gid).collect();
+        sources.into_iter().for_each(|source| self.relieve(reason, source));
+        self.moves.len() > planned
+    }
+
+    /// Applies the module's rule to one group.
+    fn relieve(&mut self, reason: Reason, source: u64) {
+        let quantity = reason.quantity();
+        let tolerance = self.tolerance;
+        let start = |level: u64| level.saturating_add(tolerance.above(quantity, level));
+        let stop = |level: u64| level.saturating_add(tolerance.above(quantity, level) / 2);
+        let Group { totals, movable, .. } = &self.groups[&source];
+        let total = totals[quantity];
+        let largest = movable[quantity].last().map_or(0, |(value, _)| *value);
+        let fixed = total - movable[quantity].iter().map(|(value, _)| value).sum::<u64>();
+        let ideal = self.averages[quantity].max(largest).max(fixed);
+        let slack = tolerance.above(quantity, ideal) / 4;
+        if total <= start(ideal) || self.lower_to(reason, source, stop(ideal), slack) {
+            return;
+        }
+        // The shards do not fit that well. Search for the lowest level that they allow.
+        let planned = self.moves.len();
+        let mut too_low = stop(ideal);
+        let mut level = total;
+        while level - too_low > (level / 128).max(1) {
+            let middle = too_low.midpoint(level);
+            if self.lower_to(reason, source, middle, 0) {
+                self.undo_from(planned);
+                level = middle;
+            } else {
+                too_low = middle;
+            }
+        }
+        if total > start(level) && !self.lower_to(reason, source, stop(level), slack) {
+            self.lower_to(reason, source, level, slack);
         }
     }
 
-    fn heaviest(&self) -> u64 {
-        self.by_weight
-            .last()
-            .into_iter()
-            .chain(self.exhausted.last())
-            .map(|(weight, _)| *weight)
-            .max()
-            .unwrap_or(0)
+    /// Moves shards until `source` is at or below `level`, but omits the last moves if together they gain no
+    /// more than `slack`. If the level cannot be reached, it moves none and returns `false`.
+    fn lower_to(&mut self, reason: Reason, source: u64, level: u64, slack: u64) -> bool {
+        let planned = self.moves.len();
+        // Before each step, the number of moves and the source's total.
+        let mut steps = Vec::new();
+        loop {
+            let total = self.groups[&source].totals[reason.quantity()];
+            steps.push((self.moves.len(), total));
+            if total <= level {
+                let enough = steps.partition_point(|(_, earlier)| earlier - total > slack);
+                self.undo_from(steps[enough].0);
+                return true;
+            }
+            if !self.move_one(reason, source, level) {
+                self.undo_from(planned);
+                return false;
+            }
+        }
+    }
+
+    /// Moves one shard from `source` to the lightest group that can take one, and returns whether there was
+    /// one. It is the smallest shard that brings the source down to `level`, or else the largest that fits.
+    fn move_one(&mut self, reason: Reason, source: u64, level: u64) -> bool {
+        let quantity = reason.quantity();
+        let movable = &self.groups[&source].movable[quantity];
+        let excess = self.groups[&source].totals[quantity] - level;
+        let is_open = |(_, gid): &&(u64, u64)| {
+            *gid != source && self.room(*gid) > 0 && (reason == Reason::Space || !self.is_overloaded(*gid))
+        };
+        let mut targets = self.order[quantity].iter().filter(is_open).take(CANDIDATES_MAX);
+        let found = targets.find_map(|&(total, target)| {
+            let fit = if reason == Reason::Space { self.room(target) } else { level.checked_sub(total)? };
+            let sufficient = movable.range((excess, 0)..).take_while(|(value, _)| *value <= fit);
+            let others = movable.range(..=((excess - 1).min(fit), u32::MAX)).rev();
+            let shards = sufficient.take(CANDIDATES_MAX).chain(others.take(CANDIDATES_MAX));
+            shards.filter(|(value, shard)| *value > 0 && self.fits(*shard, target)).find_map(|&(_, shard)| {
+                let needs_swap =
+                    reason == Reason::Size && self.traffic_room(target) < self.values(shard)[TRAFFIC];
+                let back = if needs_swap { Some(self.shard_to_swap(shard, source, target)?) } else { None };
+                Some((shard, target, back))
+            })
+        });
+        let Some((shard, target, back)) = found else { return false };
+        self.record(PlannedMove { shard, from: source, to: target, reason });
+        if let Some(shard) = back {
+            self.record(PlannedMove { shard, from: target, to: source, reason });
+        }
+        true
+    }
+
+    /// Returns a shard of `target` with about the traffic of `shard` but at most half its size.
+    fn shard_to_swap(&self, shard: u32, source: u64, target: u64) -> Option<u32> {
+        let [traffic, bytes] = self.values(shard);
+        let least = traffic - self.traffic_room(target);
+        let most = traffic.saturating_add(self.traffic_room(source));
+        let similar = self.groups[&target].movable[TRAFFIC].range((least, 0)..=(most, u32::MAX));
+        let by_size = similar.take(CANDIDATES_MAX).map(|(_, other)| (self.values(*other)[BYTES], *other));
+        let (other_bytes, other) = by_size.min()?;
+        (other_bytes <= bytes / 2 && self.fits(other, source) && !self.is_overloaded(source)).then_some(other)
+    }
+
+    /// Returns the traffic that a move for size may add to a group: it must neither pass the busiest group nor
+    /// come close to needing relief.
+    fn traffic_room(&self, gid: u64) -> u64 {
+        let average = self.averages[TRAFFIC];
+        let busiest = self.order[TRAFFIC].last().map_or(0, |(total, _)| *total);
+        let limit = average.saturating_add(self.tolerance.above(TRAFFIC, average) / 2).min(busiest);
+        // Below the tolerated amount, no group is busy.
+        limit.max(self.tolerance.traffic_min / 2).saturating_sub(self.groups[&gid].totals[TRAFFIC])
+    }
+
+    fn is_overloaded(&self, gid: u64) -> bool {
+        self.groups[&gid].capacity.is_overloaded
+    }
+
+    /// Returns the bytes that a group may still receive. Shards that leave it free their space only later.
+    fn room(&self, gid: u64) -> u64 {
+        let group = &self.groups[&gid];
+        group.capacity.room_bytes.saturating_sub(group.received_bytes)
+    }
+
+    fn fits(&self, shard: u32, gid: u64) -> bool {
+        self.values(shard)[BYTES] <= self.room(gid)
+    }
+
+    fn record(&mut self, planned: PlannedMove) {
+        self.reassign(planned.shard, planned.from, planned.to);
+        self.moves.push(planned);
+    }
+
+    /// Takes back all moves after the first `count`.
+    fn undo_from(&mut self, count: usize) {
+        for PlannedMove { shard, from, to, .. } in self.moves.split_off(count).into_iter().rev() {
+            self.reassign(shard, to, from);
+        }
+    }
+
+    fn reassign(&mut self, shard: u32, from: u64, to: u64) {
+        let values = self.values(shard);
+        for gid in [from, to] {
+            let group = self.groups.get_mut(&gid).expect("shards move only between the planner's groups");
+            let change = |sum: u64, value: u64| if gid == to { sum + value } else { sum - value };
+            if gid != self.shards[shard as usize].owner {
+                group.received_bytes = change(group.received_bytes, values[BYTES]);
+            }
+            for (quantity, value) in values.into_iter().enumerate() {
+                self.order[quantity].remove(&(group.totals[quantity], gid));
+                group.totals[quantity] = change(group.totals[quantity], value);
+                self.order[quantity].insert((group.totals[quantity], gid));
+                if gid == to {
+                    group.movable[quantity].insert((value, shard));
+                } else {
+                    group.movable[quantity].remove(&(value, shard));
+                }
+            }
+        }
+    }
+
+    /// Returns one move for each shard that ends in another group, with the reason of its first move.
+    fn net_moves(&self) -> Vec<PlannedMove> {
+        let mut targets: BTreeMap<u32, u64> = self.moves.iter().map(|it| (it.shard, it.to)).collect();
+        let net =
+            self.moves.iter().filter_map(|it| Some(PlannedMove { to: targets.remove(&it.shard)?, ..*it }));
+        net.filter(|planned| planned.from != planned.to).collect()
     }
 
     fn spread(&self) -> LoadSpread {
-        let lightest =
-            self.by_weight.first().into_iter().chain(self.exhausted.first()).map(|(weight, _)| *weight).min();
-        let thousandths = |weight: u64| {
-            let of_average = u128::from(weight) * 1000 / u128::from(self.average.max(1));
-            u64::try_from(of_average).unwrap_or(u64::MAX)
-        };
-        LoadSpread { heaviest: thousandths(self.heaviest()), lightest: thousandths(lightest.unwrap_or(0)) }
-    }
-
-    /// Moves one shard from the heaviest group that has a useful move to the lightest group, and returns the
-    /// shard. Returns `None` if no such group weighs more than `stop`.
-    fn step(&mut self, stop: u64) -> Option<u32> {
-        loop {
-            let &heavy = self.by_weight.last()?;
-            let &light = self.by_weight.first()?;
-            if heavy.0 <= stop || heavy.1 == light.1 {
-                return None;
-            }
-            match self.choose_shard(heavy, light) {
-                Some((weight, shard)) => {
-                    self.move_shard(weight, shard, heavy, light);
-                    return Some(shard);
-                }
-                None => {
-                    // This group has no useful move until some group becomes lighter than the current
-                    // lightest.
-                    self.by_weight.remove(&heavy);
-                    self.exhausted.insert(heavy);
-                }
+        let mut spread = LoadSpread { heaviest: 1000, lightest: 1000 };
+        for (quantity, order) in self.order.iter().enumerate() {
+            let thousandths = |total: u64| {
+                let of_average = u128::from(total) * 1000 / u128::from(self.averages[quantity]);
+                u64::try_from(of_average).unwrap_or(u64::MAX)
+            };
+            if let Some(((lightest, _), (heaviest, _))) = order.first().zip(order.last())
+                && *heaviest > self.tolerance.minimum(quantity)
+            {
+                spread.heaviest = spread.heaviest.max(thousandths(*heaviest));
+                spread.lightest = spread.lightest.min(thousandths(*lightest));
             }
         }
+        spread
     }
 
-    fn choose_shard(&self, (heavy, source): (u64, u64), (light, _): (u64, u64)) -> Option<(u64, u32)> {
-        let owned = &self.shards_by_group[&source];
-        let headroom = (heavy - self.average.min(heavy)).min(self.average.saturating_sub(light));
-        let helps = |weight: u64| weight > 0 && light + weight + (heavy / MARGIN_DIVISOR).max(1) <= heavy;
-        let largest = owned.range(..=(headroom, u32::MAX)).next_back().map(|(weight, _)| *weight);
-        let fitting = largest.and_then(|weight| owned.range((weight, 0)..).next());
-        let beyond = || owned.range((headroom.saturating_add(1), 0)..).next();
-        fitting
-            .filter(|(weight, _)| helps(*weight))
-            .or_else(|| beyond().filter(|(weight, _)| helps(*weight)))
-            .copied()
+    fn hot_shards(&self) -> Vec<u32> {
+        let average = self.averages[TRAFFIC];
+        let limit = average.saturating_add(self.tolerance.above(TRAFFIC, average));
+        let traffic = |shard: &u32| self.values(*shard)[TRAFFIC];
+        let owned = self.shards.iter().zip(0..).filter(|(usage, _)| self.groups.contains_key(&usage.owner));
+        let mut hot: Vec<u32> =
+            owned.map(|(_, shard)| shard).filter(|shard| traffic(shard) > limit).collect();
+        hot.sort_by_key(|shard| std::cmp::Reverse(traffic(shard)));
+        hot
     }
-
-    fn move_shard(&mut self, weight: u64, shard: u32, source: (u64, u64), target: (u64, u64)) {
-        for (group, new_weight) in [(source, source.0 - weight), (target, target.0 + weight)] {
-            self.by_weight.remove(&group);
-            self.by_weight.insert((new_weight, group.1));
-        }
-        if source.0 - weight < target.0 {
-            // The source is now lighter than the lightest group was, so exhausted groups may have a useful
-            // move again.
-            self.by_weight.append(&mut self.exhausted);
-        }
-        if let Some(owned) = self.shards_by_group.get_mut(&source.1) {
-            owned.remove(&(weight, shard));
-        }
-        self.shards_by_group.entry(target.1).or_default().insert((weight, shard));
-        if let Some(owner) = self.owners.get_mut(shard as usize) {
-            *owner = target.1;
-        }
-    }
-}
-
-/// Returns the net moves: a shard that the planner moved twice appears once, and a shard that returned to its
-/// owner is omitted.
-fn collect_moves(before: &[u64], loads: &[ShardUsage], after: &[u64], order: Vec<u32>) -> Vec<PlannedMove> {
-    let mut seen = BTreeSet::new();
-    let moved = order.into_iter().filter(|shard| seen.insert(*shard));
-    moved
-        .map(|shard| {
-            let index = shard as usize;
-            let bytes = loads.get(index).map_or(0, |load| load.bytes);
-            PlannedMove { shard, from: before[index], to: after[index], bytes }
-        })
-        .filter(|planned| planned.from != planned.to)
-        .collect()
 }

@@ -85,8 +85,9 @@ fn plan_json(plan: &PlanRebalanceResponse, moved: usize) -> Result<Value> {
         json!({ "shard": shard, "from": from, "to": to, "bytes": bytes })
     };
     let group = |group: &GroupLoad| {
-        let ops = group.milli_ops as f64 / 1000.0;
-        json!({ "gid": group.gid, "shards": group.shards, "bytes": group.bytes, "ops_per_s": ops })
+        let [ops, cost] = [group.milli_ops, group.milli_cost].map(|it| it as f64 / 1000.0);
+        let GroupLoad { gid, shards, bytes, .. } = group;
+        json!({ "gid": gid, "shards": shards, "bytes": bytes, "ops_per_s": ops, "cost_per_s": cost })
     };
     Ok(json!({
         "config": plan.config,
@@ -104,16 +105,22 @@ fn total_bytes(plan: &PlanRebalanceResponse) -> u64 {
 }
 
 fn format_plan(plan: &PlanRebalanceResponse) -> Result<String> {
-    let mut groups = table([">group", ">shards", ">bytes", ">operations/s"]);
+    let mut groups = table([">group", ">shards", ">bytes", ">operations/s", ">cost/s"]);
     for group in &plan.groups {
-        let ops = format!("{:.1}", group.milli_ops as f64 / 1000.0);
-        groups.add_row([group.gid.to_string(), group.shards.to_string(), format_bytes(group.bytes), ops]);
+        let [ops, cost] = [group.milli_ops, group.milli_cost].map(|it| format!("{:.1}", it as f64 / 1000.0));
+        groups.add_row([
+            group.gid.to_string(),
+            group.shards.to_string(),
+            format_bytes(group.bytes),
+            ops,
+            cost,
+        ]);
     }
     let (before, after) = spreads(plan)?;
     let percent = |thousandths: u64| format!("{} %", thousandths / 10);
     let mut text = table::render(&groups);
     text += &format!(
-        "\nload relative to the average: heaviest group {}, lightest {}\n",
+        "\ncost and size relative to the average: heaviest group {}, lightest {}\n",
         percent(before.heaviest),
         percent(before.lightest)
     );
@@ -154,7 +161,7 @@ mod tests {
             moves: vec![PlannedMove { shard: 3, from: 1, to: 2, bytes: 2048 }],
             before: Some(LoadSpread { heaviest: 1500, lightest: 500 }),
             after: Some(LoadSpread { heaviest: 1040, lightest: 960 }),
-            groups: vec![GroupLoad { gid: 1, shards: 9, bytes: 10, milli_ops: 1500 }],
+            groups: vec![GroupLoad { gid: 1, shards: 9, bytes: 10, milli_ops: 1500, milli_cost: 2000 }],
             ..PlanRebalanceResponse::default()
         };
         assert!(format_plan(&PlanRebalanceResponse { after: None, ..plan.clone() }).is_err());

@@ -66,7 +66,9 @@ pub async fn run(global: &GlobalArgs, admin: &Admin, changes: Vec<SettingChange>
     let configured = admin.registry().await?.settings.unwrap_or_default();
     // The changes are committed, so a failed probe must not fail the command. The budgets are then unknown.
     let view = probe::cluster_view(global).await.unwrap_or_default();
-    let resolved = SETTINGS.iter().map(|setting| (setting, Effective::resolve(setting, &configured)));
+    let version = view.config.as_ref().map_or(0, |config| config.cluster_version);
+    let resolved =
+        SETTINGS.iter().map(|setting| (setting, Effective::resolve(setting, &configured, version)));
     if global.json {
         let settings: Map<String, Value> = resolved
             .map(|(setting, effective)| {
@@ -115,8 +117,12 @@ enum Effective {
 }
 
 impl Effective {
-    fn resolve(setting: &Setting, configured: &ClusterSettings) -> Self {
-        setting.value(configured).map_or(Self::BuiltIn(setting.default), Self::Cluster)
+    fn resolve(setting: &Setting, configured: &ClusterSettings, cluster_version: u32) -> Self {
+        let default = match setting.name {
+            "auto-rebalance" => u64::from(configured.rebalances(cluster_version)),
+            _ => setting.default,
+        };
+        setting.value(configured).map_or(Self::BuiltIn(default), Self::Cluster)
     }
 
     /// Returns the value, or `None` if it is unknown or differs between the reachable nodes.

@@ -198,7 +198,8 @@ fn missing_groups(view: &ClusterView, record: &ClusterRecord) -> Vec<NewGroup> {
     groups.filter(|group| view.registry.group(group.gid).is_none()).collect()
 }
 
-/// Sets `replicas` and joins `groups`, if there are any. Then sets `groups-per-node`, if that was requested.
+/// Sets `replicas` and `auto-rebalance` and joins `groups`, if there are any. Then sets `groups-per-node`, if
+/// that was requested.
 async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> Result<()> {
     let options = ClientOptions {
         endpoints: global.endpoints.0.clone(),
@@ -212,11 +213,10 @@ async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> R
     if !groups.is_empty() {
         // Two nodes would be under-replicated for ever. A single node is not, and grows when others arrive.
         let replicas = if dir.record.nodes == 2 { 2 } else { REPLICAS_DEFAULT };
-        client
-            .admin()
-            .configure("replicas", &replicas.to_string())
-            .await
-            .context("cannot set replicas yet")?;
+        for (name, value) in [("replicas", replicas), ("auto-rebalance", 1)] {
+            let configured = client.admin().configure(name, &value.to_string()).await;
+            configured.with_context(|| format!("cannot set {name} yet"))?;
+        }
         client.admin().join(groups).await.context("cannot join the initial groups yet")?;
     }
     if dir.record.groups_per_node > 0 {

@@ -1,215 +1,235 @@
-//! Tests that load-based shard balancing converges, moves few shards and does not oscillate.
+//! Tests that the balancing of shards converges, moves few shards and does not oscillate.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_shardctrler::load_balance::{BalancePlan, PlannedMove, ShardUsage, plan};
+use flotilla_shardctrler::load_balance::{
+    BalancePlan, Capacity, PlannedMove, Reason, ShardUsage, Tolerance, plan,
+};
 use flotilla_test_support::cpu_time::thread_cpu_time;
 use proptest::prelude::*;
 
-const TOLERANCE: u64 = 20;
+const TOLERANCE: Tolerance = Tolerance { percent: 20, traffic_min: 200, bytes_min: 32 };
 
-fn apply_plan(shards: &mut [u64], plan: &BalancePlan) {
-    for PlannedMove { shard, from, to, .. } in &plan.moves {
-        assert_eq!(shards[*shard as usize], *from, "a move must start at the shard's owner");
-        assert_ne!(from, to);
-        shards[*shard as usize] = *to;
+type Groups = BTreeMap<u64, Capacity>;
+
+fn groups(count: u64) -> Groups {
+    (1..=count).map(|gid| (gid, Capacity::UNLIMITED)).collect()
+}
+
+/// Returns the shards that each `(count, owner, traffic, bytes)` describes.
+fn shards(runs: &[(usize, u64, u64, u64)]) -> Vec<ShardUsage> {
+    let run =
+        |&(count, owner, traffic, bytes)| vec![ShardUsage { owner, traffic, bytes, is_fixed: false }; count];
+    runs.iter().flat_map(run).collect()
+}
+
+fn apply(shards: &mut [ShardUsage], moves: &[PlannedMove]) {
+    for PlannedMove { shard, from, to, .. } in moves {
+        let usage = &mut shards[*shard as usize];
+        assert!(usage.owner == *from && from != to && !usage.is_fixed, "shard {shard}: {usage:?}");
+        usage.owner = *to;
     }
 }
 
-/// Generates realistic usage: most shards are similar, and a few are hot, large or empty.
-fn load() -> impl Strategy<Value = ShardUsage> {
-    let bytes = prop_oneof![4 => 90u64..110, 2 => 0u64..1000, 1 => 1000u64..20_000, 1 => Just(0)];
-    let ops = prop_oneof![4 => 900u64..1100, 2 => 0u64..10_000, 1 => 10_000u64..200_000, 1 => Just(0)];
-    (bytes, ops).prop_map(|(bytes, milli_ops)| ShardUsage { bytes: bytes << 20, milli_ops })
+fn execute(shards: &mut [ShardUsage], groups: &Groups) -> BalancePlan {
+    let planned = plan(shards, groups, TOLERANCE);
+    apply(shards, &planned.moves);
+    planned
 }
 
-fn cluster() -> impl Strategy<Value = (Vec<u64>, Vec<ShardUsage>, BTreeSet<u64>)> {
-    (2u64..9, 1usize..120).prop_flat_map(|(groups, shards)| {
-        let owners = prop::collection::vec(1..=groups, shards);
-        (owners, prop::collection::vec(load(), shards), Just((1..=groups).collect()))
+fn totals(shards: &[ShardUsage], groups: &Groups, quantity: fn(&ShardUsage) -> u64) -> Vec<u64> {
+    groups.keys().map(|gid| shards.iter().filter(|it| it.owner == *gid).map(quantity).sum()).collect()
+}
+
+fn traffic(shards: &[ShardUsage], groups: &Groups) -> Vec<u64> {
+    totals(shards, groups, |it| it.traffic)
+}
+
+fn busiest(shards: &[ShardUsage], groups: &Groups) -> u64 {
+    traffic(shards, groups).into_iter().max().unwrap()
+}
+
+/// Generates realistic clusters: most shards are similar, and a few are hot, large, empty or pinned.
+fn cluster() -> impl Strategy<Value = (Vec<ShardUsage>, Groups)> {
+    (2u64..9).prop_flat_map(|count| {
+        let owner = prop_oneof![3 => 1..=count, 1 => Just(1)];
+        let traffic =
+            prop_oneof![4 => 900u64..1100, 2 => 0u64..10_000, 1 => 10_000u64..200_000, 2 => 0u64..9];
+        let bytes = prop_oneof![4 => 90u64..110, 2 => 0u64..1000, 1 => 1000u64..20_000, 1 => Just(0)];
+        let shard = (owner, traffic, bytes, prop::bool::weighted(0.03))
+            .prop_map(|(owner, traffic, bytes, is_fixed)| ShardUsage { owner, traffic, bytes, is_fixed });
+        (prop::collection::vec(shard, 1..120), Just(groups(count)))
     })
 }
 
-/// Computes a group's weight in floating point, independently of the planner's implementation.
-fn weight_of(gid: u64, groups: usize, shards: &[u64], loads: &[ShardUsage]) -> f64 {
-    let total = |part: fn(&ShardUsage) -> u64| loads.iter().map(part).sum::<u64>() as f64;
-    let bytes = total(|load| load.bytes);
-    let ops = total(|load| load.milli_ops);
-    let count = shards.len() as f64;
-    let ops = ops.max(200_000.0 * groups as f64);
-    let share = |part: u64, total: f64| if total > 0.0 { part as f64 / total } else { 0.0 };
-    let shard_weight =
-        |load: &ShardUsage| 0.45 * share(load.bytes, bytes) + 0.45 * share(load.milli_ops, ops) + 0.1 / count;
-    shards.iter().zip(loads).filter(|(owner, _)| **owner == gid).map(|(_, load)| shard_weight(load)).sum()
-}
-
-fn heaviest(shards: &[u64], loads: &[ShardUsage], live: &BTreeSet<u64>) -> f64 {
-    live.iter().map(|gid| weight_of(*gid, live.len(), shards, loads)).fold(0.0, f64::max)
-}
-
-fn sum_of_squares(shards: &[u64], loads: &[ShardUsage], live: &BTreeSet<u64>) -> f64 {
-    live.iter().map(|gid| weight_of(*gid, live.len(), shards, loads).powi(2)).sum()
-}
-
-/// Returns whether a group above the tolerance has a shard whose move would clearly help. No such move may
-/// remain after a plan.
-fn has_helpful_move(shards: &[u64], loads: &[ShardUsage], live: &BTreeSet<u64>) -> bool {
-    let weights: Vec<(f64, u64)> =
-        live.iter().map(|gid| (weight_of(*gid, live.len(), shards, loads), *gid)).collect();
-    let average = weights.iter().map(|(weight, _)| weight).sum::<f64>() / weights.len() as f64;
-    let lightest = weights.iter().map(|(weight, _)| *weight).fold(f64::MAX, f64::min);
-    let heavy =
-        weights.iter().filter(|(weight, _)| *weight > average * (1.0 + TOLERANCE as f64 / 100.0) + 1e-9);
-    heavy.into_iter().any(|(heavy, gid)| {
-        let weight_alone = |shard: usize| {
-            let only: Vec<u64> = (0..shards.len()).map(|at| if at == shard { *gid } else { 0 }).collect();
-            weight_of(*gid, live.len(), &only, loads)
-        };
-        let own = (0..shards.len()).filter(|shard| shards[*shard] == *gid);
-        own.map(weight_alone).any(|weight| weight > 0.0 && lightest + weight < heavy * 0.93)
-    })
+/// Returns whether one move would lower the busiest group by a third, and keep its target below that too.
+fn has_obvious_move(shards: &[ShardUsage], groups: &Groups) -> bool {
+    let traffic = traffic(shards, groups);
+    let lightest = *traffic.iter().min().unwrap();
+    let busiest = busiest(shards, groups);
+    let is_source =
+        |it: &&ShardUsage| !it.is_fixed && traffic[usize::try_from(it.owner - 1).unwrap()] == busiest;
+    let average = traffic.iter().sum::<u64>() / traffic.len() as u64;
+    let mut peaks =
+        shards.iter().filter(is_source).map(|it| (busiest - it.traffic).max(lightest + it.traffic));
+    peaks.any(|peak| peak.max(average) * 3 / 2 + TOLERANCE.traffic_min < busiest)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(400) })]
 
     #[test]
-    fn plan_improves_balance_and_is_stable((mut shards, loads, live) in cluster()) {
-        let initial = shards.clone();
-        let first = plan(&shards, &loads, &live, TOLERANCE);
-        apply_plan(&mut shards, &first);
-        let moved: BTreeSet<u32> = first.moves.iter().map(|planned| planned.shard).collect();
-        prop_assert_eq!(moved.len(), first.moves.len(), "a shard must move at most once");
-        let before = sum_of_squares(&initial, &loads, &live);
-        let after = sum_of_squares(&shards, &loads, &live);
-        prop_assert!(first.moves.is_empty() || after < before, "{before} -> {after}");
-        prop_assert!(heaviest(&shards, &loads, &live) <= heaviest(&initial, &loads, &live) + 1e-9);
-        prop_assert!(!has_helpful_move(&shards, &loads, &live), "{:?}", first);
-        let second = plan(&shards, &loads, &live, TOLERANCE);
-        prop_assert_eq!(&second.moves, &vec![], "unchanged weights must cause no further moves");
+    fn one_plan_converges_and_never_makes_the_busiest_group_busier((mut shards, groups) in cluster()) {
+        let before = busiest(&shards, &groups);
+        let first = execute(&mut shards, &groups);
+        prop_assert!(busiest(&shards, &groups) <= before.max(TOLERANCE.traffic_min / 2), "{:?}", first);
+        prop_assert!(!has_obvious_move(&shards, &groups), "{:?}", first);
+        let second = plan(&shards, &groups, TOLERANCE);
+        prop_assert_eq!(second.moves, [], "unchanged measurements must cause no further moves");
         prop_assert_eq!(second.before, first.after);
     }
 
-    // Executing a few moves at a time and replanning must not take many more moves than a single plan.
+    // The scheduler executes a part of a large plan, and then plans again.
     #[test]
-    fn incremental_execution_converges((mut shards, loads, live) in cluster(), batch_size in 1usize..5) {
-        let planned_at_once = plan(&shards, &loads, &live, TOLERANCE).moves.len();
-        let mut moves = 0;
-        loop {
-            let mut next = plan(&shards, &loads, &live, TOLERANCE);
-            next.moves.truncate(batch_size);
-            if next.moves.is_empty() {
-                break;
-            }
-            moves += next.moves.len();
-            apply_plan(&mut shards, &next);
-            prop_assert!(
-                moves <= 2 * planned_at_once + 8,
-                "{moves} moves step by step, {planned_at_once} planned at once",
-            );
+    fn partial_execution_converges((mut shards, groups) in cluster(), batch_size in 2usize..9) {
+        let at_once = plan(&shards, &groups, TOLERANCE).moves.len();
+        let mut moved = 0;
+        while let moves = plan(&shards, &groups, TOLERANCE).moves && !moves.is_empty() {
+            let batch = &moves[..batch_size.min(moves.len())];
+            apply(&mut shards, batch);
+            // The scheduler leaves a shard alone after its move.
+            batch.iter().for_each(|it| shards[it.shard as usize].is_fixed = true);
+            moved += batch.len();
         }
-        prop_assert!(!has_helpful_move(&shards, &loads, &live));
+        prop_assert!(moved <= 2 * at_once + 16, "{moved} moves in batches, {at_once} at once");
     }
 
-    // Traffic fluctuates by 3% in every round, like real measurements.
+    // Every measurement of traffic is off by up to 5%.
     #[test]
-    fn noisy_loads_cause_no_oscillation(
-        (mut shards, loads, live) in cluster(),
+    fn noise_moves_no_shard_back_and_soon_none_at_all(
+        (mut shards, groups) in cluster(),
         seeds in prop::collection::vec(any::<u64>(), 40),
     ) {
-        let first = plan(&shards, &loads, &live, TOLERANCE);
-        apply_plan(&mut shards, &first);
-        let balanced = shards.clone();
-        let mut rounds = 0;
-        let mut moved = BTreeSet::new();
+        execute(&mut shards, &groups);
+        let mut placements = BTreeSet::new();
         for seed in seeds {
-            let jitter = |value: u64, at: usize| {
-                let noise = seed.wrapping_mul(2 * at as u64 + 1).wrapping_add(seed >> 7) % 61;
-                value - value * 3 / 100 + value * noise / 1000
+            let measure = |(usage, at): (&ShardUsage, u64)| {
+                let noise = (seed.wrapping_mul(2 * at + 1) >> 32) % 101;
+                ShardUsage { traffic: usage.traffic * (950 + noise) / 1000, ..*usage }
             };
-            let jittered: Vec<ShardUsage> = loads.iter().enumerate().map(|(at, load)| ShardUsage {
-                bytes: load.bytes, milli_ops: jitter(load.milli_ops, at),
-            }).collect();
-            let next = plan(&shards, &jittered, &live, TOLERANCE);
-            rounds += usize::from(!next.moves.is_empty());
-            for planned in &next.moves {
-                prop_assert!(
-                    moved.insert(planned.shard),
-                    "shard {} moved twice, starting from {balanced:?}",
-                    planned.shard,
-                );
-            }
-            apply_plan(&mut shards, &next);
+            let measured: Vec<ShardUsage> = shards.iter().zip(0..).map(measure).collect();
+            let moves = plan(&measured, &groups, TOLERANCE).moves;
+            apply(&mut shards, &moves);
+            let placement: Vec<u64> = shards.iter().map(|it| it.owner).collect();
+            prop_assert!(moves.is_empty() || placements.insert(placement), "{:?} restores a placement", moves);
         }
-        // Noise can push a group just over the tolerance, or enable a move that did not help before. That may
-        // cause a few more rounds of moves, but then they must stop.
-        prop_assert!(
-            rounds <= live.len() + 1,
-            "{rounds} rounds of moves caused by noise alone, starting from {balanced:?}",
-        );
+        // Noise can push a group just over the tolerance, which may then enable a move for another one.
+        prop_assert!(placements.len() <= groups.len() + 1, "{} plans from noise alone", placements.len());
+    }
+
+    #[test]
+    fn no_group_receives_more_than_it_can_bear(
+        (shards, mut groups) in cluster(),
+        limits in prop::collection::vec((0u64..3000, 0u64..3000, any::<bool>()), 8),
+    ) {
+        for (capacity, (room, excess, is_overloaded)) in groups.values_mut().zip(limits) {
+            *capacity = match excess.checked_sub(2500) {
+                Some(excess_bytes) => Capacity { room_bytes: 0, excess_bytes, is_overloaded },
+                None => Capacity { room_bytes: room, excess_bytes: 0, is_overloaded },
+            };
+        }
+        let moves = plan(&shards, &groups, TOLERANCE).moves;
+        for (gid, capacity) in &groups {
+            let received = || moves.iter().filter(|it| it.to == *gid);
+            prop_assert!(received().map(|it| shards[it.shard as usize].bytes).sum::<u64>() <= capacity.room_bytes);
+            prop_assert!(!capacity.is_overloaded || received().all(|it| it.reason == Reason::Space));
+        }
+    }
+
+    #[test]
+    fn equally_hot_shards_are_spread_with_the_fewest_moves(count in 2u64..9, hot in 2u64..40, cold in 0u64..3) {
+        let groups = groups(count);
+        let mut shards = shards(&[(usize::try_from(hot).unwrap(), 1, 1000, 0)]);
+        (1..=count).for_each(|gid| shards.extend(self::shards(&[(20, gid, cold, 0)])));
+        let moves = execute(&mut shards, &groups).moves;
+        let best = hot.div_ceil(count);
+        prop_assert!(moves.iter().all(|it| u64::from(it.shard) < hot), "a cold shard moves: {:?}", moves);
+        prop_assert!(moves.len() as u64 <= hot - best);
+        prop_assert!(busiest(&shards, &groups) <= (best * 1000 + 20 * cold) * 6 / 5);
     }
 }
 
 #[test]
-fn balanced_or_empty_cluster_needs_no_moves() {
-    let live = BTreeSet::from([1, 2, 3]);
-    let shards: Vec<u64> = (0..64).map(|shard| shard % 3 + 1).collect();
-    assert_eq!(plan(&shards, &[], &live, TOLERANCE).moves, []);
-    assert_eq!(plan(&shards, &[ShardUsage { bytes: 7, milli_ops: 7 }; 64], &live, TOLERANCE).moves, []);
-    assert_eq!(plan(&[], &[], &live, TOLERANCE), BalancePlan::default());
-    assert_eq!(plan(&[1, 1], &[ShardUsage::default(); 2], &BTreeSet::new(), TOLERANCE).moves, []);
+fn even_idle_or_empty_cluster_needs_no_moves() {
+    for (shards, count) in [
+        (shards(&[(21, 1, 700, 700), (21, 2, 700, 700), (22, 3, 700, 700)]), 3),
+        (shards(&[(4, 1, 50, 8), (4, 2, 0, 0)]), 2),
+        (shards(&[]), 3),
+        (shards(&[(2, 1, 1000, 1000)]), 0),
+        (shards(&[(2, 1, u64::MAX, u64::MAX), (2, 2, u64::MAX, u64::MAX)]), 2),
+    ] {
+        let planned = plan(&shards, &groups(count), TOLERANCE);
+        assert_eq!((planned.moves, planned.hot_shards), (vec![], vec![]), "{shards:?}");
+    }
 }
 
 #[test]
-fn light_traffic_causes_no_moves() {
-    let live = BTreeSet::from([1, 2]);
-    let idle = |shard: u64| ShardUsage { bytes: 1 << 20, milli_ops: if shard < 4 { 10_000 } else { 0 } };
-    let mut loads: Vec<ShardUsage> = (0..8).map(idle).collect();
-    let shards = [1, 1, 1, 1, 2, 2, 2, 2];
-    assert_eq!(plan(&shards, &loads, &live, TOLERANCE).moves, []);
-    loads.iter_mut().for_each(|load| load.milli_ops *= 100);
-    assert!(!plan(&shards, &loads, &live, TOLERANCE).moves.is_empty());
+fn shard_that_alone_overloads_its_group_is_named_and_moves_nothing() {
+    let shards = shards(&[(20, 1, 10, 100), (1, 1, 5000, 100), (21, 2, 10, 100), (21, 3, 10, 100)]);
+    let planned = plan(&shards, &groups(3), TOLERANCE);
+    assert_eq!((planned.moves, planned.hot_shards), (vec![], vec![20]));
 }
 
 #[test]
-fn hot_shard_stays_and_other_shards_move_away() {
-    let mut loads = vec![ShardUsage { bytes: 1 << 20, milli_ops: 100_000 }; 8];
-    loads[0].milli_ops = 10_000_000;
-    let mut shards = vec![1, 1, 1, 1, 2, 2, 2, 2];
-    let live = BTreeSet::from([1, 2]);
-    let result = plan(&shards, &loads, &live, TOLERANCE);
-    assert!(result.moves.iter().all(|planned| planned.shard != 0 && planned.to == 2), "{result:?}");
-    assert!(!result.moves.is_empty());
-    apply_plan(&mut shards, &result);
-    assert_eq!(plan(&shards, &loads, &live, TOLERANCE).moves, []);
+fn warm_shards_leave_a_hot_one_that_fits_nowhere_else() {
+    let mut shards = shards(&[(1, 1, 10_000, 0), (6, 1, 1000, 0), (5, 2, 1000, 0)]);
+    assert_eq!(execute(&mut shards, &groups(2)).moves.len(), 5);
+    assert_eq!(traffic(&shards, &groups(2)), [11_000, 10_000]);
 }
 
 #[test]
-fn new_group_is_filled_from_heaviest_groups() {
-    let loads: Vec<ShardUsage> =
-        (0..40).map(|at| ShardUsage { bytes: (1 + at % 4) << 20, milli_ops: 1000 }).collect();
-    let mut shards: Vec<u64> = (0..40).map(|at| at % 3 + 1).collect();
-    let result = plan(&shards, &loads, &BTreeSet::from([1, 2, 3, 4]), TOLERANCE);
-    assert!(result.moves.iter().all(|planned| planned.to == 4), "{result:?}");
-    assert!((6..=11).contains(&result.moves.len()), "about a quarter of 40: {}", result.moves.len());
-    apply_plan(&mut shards, &result);
-    assert!(result.after.heaviest <= 1150 && result.after.lightest >= 800, "{:?}", result.after);
+fn large_shards_are_swapped_for_small_ones_if_traffic_is_even() {
+    let mut shards = shards(&[(8, 1, 1000, 1000), (8, 2, 1000, 10)]);
+    let planned = execute(&mut shards, &groups(2));
+    assert!(planned.moves.iter().all(|it| it.reason == Reason::Size), "{planned:?}");
+    assert_eq!(traffic(&shards, &groups(2)), [8000, 8000]);
+    assert_eq!(totals(&shards, &groups(2), |it| it.bytes), [4040, 4040]);
+}
+
+#[test]
+fn overload_everywhere_moves_nothing() {
+    let shards = shards(&[(8, 1, 1000, 1000), (8, 2, 300, 10)]);
+    let overloaded = Capacity { is_overloaded: true, ..Capacity::UNLIMITED };
+    assert_eq!(plan(&shards, &[(1, overloaded), (2, overloaded)].into(), TOLERANCE).moves, []);
+    assert_ne!(plan(&shards, &[(1, overloaded), (2, Capacity::UNLIMITED)].into(), TOLERANCE).moves, []);
+}
+
+#[test]
+fn shards_leave_a_full_disk_and_do_not_return() {
+    let mut shards = shards(&[(8, 1, 1000, 100), (8, 2, 1000, 100)]);
+    let full = |excess_bytes| Capacity { room_bytes: 0, excess_bytes, is_overloaded: false };
+    let moves = execute(&mut shards, &[(1, full(450)), (2, Capacity::UNLIMITED)].into()).moves;
+    assert!(moves.len() == 5 && moves.iter().all(|it| it.reason == Reason::Space), "{moves:?}");
+    assert_eq!(plan(&shards, &[(1, full(0)), (2, Capacity::UNLIMITED)].into(), TOLERANCE).moves, []);
+    assert_eq!(plan(&shards, &[(1, full(100)), (2, full(100))].into(), TOLERANCE).moves, []);
 }
 
 /// The limit is on CPU time, and catches a change of complexity.
 #[test]
 fn planning_is_fast_for_1000_groups_and_10000_shards() {
-    let live: BTreeSet<u64> = (1..=1000).collect();
-    let mut shards: Vec<u64> = (0..10_000).map(|at| at * at % 97 % 1000 + 1).collect();
-    let loads: Vec<ShardUsage> = (0..10_000u64)
-        .map(|at| ShardUsage { bytes: (at * 7919 % 1009) << 20, milli_ops: at * 104_729 % 5003 })
-        .collect();
+    let groups = groups(1000);
+    let shard = |at: u64| ShardUsage {
+        owner: at * at % 97 + 1,
+        traffic: at * 104_729 % 5003,
+        bytes: at * 7919 % 1009,
+        is_fixed: false,
+    };
+    let mut shards: Vec<ShardUsage> = (0..10_000).map(shard).collect();
     let start = thread_cpu_time();
-    let result = plan(&shards, &loads, &live, TOLERANCE);
+    let planned = execute(&mut shards, &groups);
     let elapsed = thread_cpu_time() - start;
+    println!("{} moves in {elapsed:?}: {:?} -> {:?}", planned.moves.len(), planned.before, planned.after);
     assert!(elapsed.as_millis() < 1000, "a plan took {elapsed:?}");
-    apply_plan(&mut shards, &result);
-    println!("{} moves in {elapsed:?}: {:?} -> {:?}", result.moves.len(), result.before, result.after);
-    assert!(result.after.heaviest <= 1200 && result.after.lightest > 0, "{:?}", result.after);
-    assert_eq!(plan(&shards, &loads, &live, TOLERANCE).moves, []);
+    assert!(planned.after.heaviest <= 1200 && planned.after.lightest > 0, "{:?}", planned.after);
+    assert_eq!(plan(&shards, &groups, TOLERANCE).moves, []);
 }

@@ -373,7 +373,7 @@ impl ShardCtrlerService for ControllerHandler {
         let quota = ClientQuota::of(&request)?;
         let tolerance = request.into_inner().tolerance_percent;
         let _permit = quota.permit(Work::Report).await;
-        let plan = || rebalance::plan(&group.machine(), &self.scheduler.reports, tolerance);
+        let plan = || rebalance::plan(&self.scheduler, &group.machine(), tolerance);
         Ok(Response::new(flotilla_raft_store::blocking(plan)))
     }
 

@@ -21,7 +21,7 @@ use tracing::{debug, info};
 
 use super::liveness::Liveness;
 
-fn availability(liveness: &Liveness, node: u64) -> Availability {
+pub(super) fn availability(liveness: &Liveness, node: u64) -> Availability {
     // A new leader plans nothing until it has heard from the nodes, but its status must not call them down.
     let is_up =
         liveness.health(node, Duration::ZERO) == Health::Alive || liveness.is_warming_up([node].into_iter());

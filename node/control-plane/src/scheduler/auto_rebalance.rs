@@ -1,178 +1,237 @@
-//! Rebalances shards by load automatically, if the cluster settings enable it.
+//! Decides when the planned shard moves are made, and describes them for the operator.
 //!
-//! It moves a few shards at a time. A cooldown follows each step, so that the averages reflect the new
-//! placement. A shard that was moved has a much longer cooldown: oscillating load is not followed, and a
-//! cancelled move is not repeated at once.
+//! An imbalance must last for `rebalance-pause`, so that a burst of requests moves nothing and the averages
+//! reflect the previous moves. Repairs and backups come first. A shard that has moved stays for a while, so
+//! that load which alternates is not followed, and a cancelled move is not repeated at once.
+//!
+//! None of this state is replicated. A new leader of the controller starts the wait again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_node_data::replica::Replicas;
-use flotilla_proto::ctrl_v1::{Move, MoveMany, PlannedMove};
-use flotilla_raft_store::Group;
-use flotilla_shardctrler::ShardCtrler;
+use flotilla_proto::ctrl_v1::{GroupLoad, HotShard, Move, MoveMany};
+use flotilla_proto::format;
+use flotilla_raft_store::{Group, blocking};
 use flotilla_shardctrler::api::command::Kind;
 use flotilla_shardctrler::api::settings::REBALANCE_PAUSE_SECONDS_DEFAULT;
 use flotilla_shardctrler::api::{Code, Command};
+use flotilla_shardctrler::load_balance::{PlannedMove, Reason};
+use flotilla_shardctrler::{ShardCtrler, growth};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 
-use super::rebalance::{find_unsettled_group, plan};
-use super::{Scheduler, admission};
+use super::rebalance::{self, MeasuredPlan};
+use super::{Scheduler, auto_join};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum number of shards that one step moves.
-const MOVES_PER_STEP_MAX: usize = 8;
-/// A moved shard's cooldown, as a multiple of the cooldown between steps. The default is one hour.
-const SHARD_COOLDOWN_FACTOR: u32 = 30;
+/// The size and the number of shards after which one step takes no more from a group. A backup or a repair
+/// that becomes due then waits only for that step.
+const STEP_BYTES_MAX: u64 = 1 << 30;
+const STEP_SHARDS_MAX: usize = 128;
+/// How long a shard stays after its move, as a multiple of `rebalance-pause`.
+const SHARD_COOLDOWN_FACTOR: u32 = 10;
+/// The most hot shards that the status names.
+const HOT_SHARDS_MAX: usize = 8;
 
-/// The time of each shard's last automatic move. It is not replicated, so another controller leader starts
-/// without it.
-#[derive(Default)]
-struct RecentMoves(BTreeMap<u32, Instant>);
-
-impl RecentMoves {
-    /// Returns the first moves of a plan, skipping shards that are in their cooldown.
-    ///
-    /// No substitute moves are planned for the skipped shards. That would take more moves, and they would
-    /// oscillate too.
-    fn select_moves(&mut self, planned: &[PlannedMove], shard_cooldown: Duration) -> Vec<Move> {
-        self.0.retain(|_, at| at.elapsed() < shard_cooldown);
-        let eligible = planned.iter().filter(|shard_move| !self.0.contains_key(&shard_move.shard));
-        eligible
-            .take(MOVES_PER_STEP_MAX)
-            .map(|shard_move| Move { shard: shard_move.shard, gid: shard_move.to })
-            .collect()
-    }
-
-    fn record(&mut self, moves: &[Move]) {
-        self.0.extend(moves.iter().map(|shard_move| (shard_move.shard, Instant::now())));
-    }
-}
-
-/// The config that all groups have settled (finished all shard moves up to it), and since when.
-#[derive(Default)]
-struct Cooldown(Option<(u64, Instant)>);
-
-impl Cooldown {
-    /// Returns how long the current config has been settled. `settled` is its number, or `None` while
-    /// shards are moving, so the time spent moving does not count.
-    fn observe(&mut self, settled: Option<u64>) -> Option<Duration> {
-        let previous = self.0.filter(|(num, _)| Some(*num) == settled);
-        self.0 = previous.or(settled.map(|num| (num, Instant::now())));
-        self.0.map(|(_, since)| since.elapsed())
-    }
+/// What `GetSchedulerStatus` reports about shards. `ctrl.proto` documents the fields.
+#[derive(Clone, Default)]
+pub(super) struct Status {
+    pub description: String,
+    pub is_manual: bool,
+    pub hot_shards: Vec<HotShard>,
 }
 
 /// Rebalances whenever this node leads the controller. Runs until the node stops.
 pub async fn run(scheduler: Scheduler, replicas: Replicas) {
-    let mut cooldown = Cooldown::default();
-    let mut recent = RecentMoves::default();
+    let mut rebalancer = Rebalancer::default();
     loop {
         sleep(POLL_INTERVAL).await;
-        let leader = replicas.controller().filter(Group::is_leader);
-        let Some(group) = leader else {
-            cooldown = Cooldown::default();
-            continue;
-        };
-        let machine = group.machine();
-        let settings = machine.registry().settings.unwrap_or_default();
-        let settled_for =
-            cooldown.observe(find_unsettled_group(&machine).is_none().then(|| machine.latest_config().num));
-        let required =
-            Duration::from_secs(settings.rebalance_pause_seconds.unwrap_or(REBALANCE_PAUSE_SECONDS_DEFAULT));
-        if settings.auto_rebalance == Some(1) && settled_for >= Some(required) {
-            step(&scheduler, &group, &machine, &mut recent, required.saturating_mul(SHARD_COOLDOWN_FACTOR))
-                .await;
+        match replicas.controller().filter(Group::is_leader) {
+            Some(group) => rebalancer.poll(&scheduler, &group).await,
+            None => rebalancer = Rebalancer::default(),
         }
+        scheduler.shard_balancing.lock().clone_from(&rebalancer.status);
     }
 }
 
-async fn step(
-    scheduler: &Scheduler,
-    group: &Group<ShardCtrler>,
-    machine: &ShardCtrler,
-    recent: &mut RecentMoves,
-    shard_cooldown: Duration,
-) {
-    let planned = plan(machine, &scheduler.reports, 0);
-    if !planned.refusal.is_empty() {
-        return debug!(reason = planned.refusal, "auto-rebalance skipped: cannot plan");
-    }
-    let moves = recent.select_moves(&planned.moves, shard_cooldown);
-    if moves.is_empty() {
-        return;
-    }
-    let planned = planned.moves.len();
-    let proposed = moves.len();
-    let command = MoveMany { base: machine.latest_config().num, moves: moves.clone() };
-    if let Some(refusal) = admission::check_move_many(&scheduler.liveness, group, &command) {
-        return debug!(reason = refusal.message, "auto-rebalance skipped: a target group has no quorum");
-    }
-    let kind = Some(Kind::MoveMany(command));
-    // After a failure, the next poll makes a new plan.
-    match group.propose(Command { request_id: 0, now_ms: group.command_timestamp().await, kind }).await {
-        Ok(response) if response.code() == Code::Ok => {
-            recent.record(&moves);
-            info!(
-                config = response.config,
-                proposed, planned, "auto-rebalance is moving shards to even out load"
-            );
+#[derive(Default)]
+struct Rebalancer {
+    status: Status,
+    imbalances: Imbalances,
+    /// The latest config at the previous poll.
+    config: u64,
+    /// Since when no other work has been pending.
+    quiet_since: Option<Instant>,
+    /// When each shard was last moved automatically, during its cooldown.
+    moved: BTreeMap<u32, Instant>,
+}
+
+impl Rebalancer {
+    async fn poll(&mut self, scheduler: &Scheduler, controller: &Group<ShardCtrler>) {
+        let machine = controller.machine();
+        let config = machine.latest_config();
+        let settings = machine.registry().settings.unwrap_or_default();
+        let pause = settings.rebalance_pause_seconds.unwrap_or(REBALANCE_PAUSE_SECONDS_DEFAULT);
+        let pause = Duration::from_secs(pause);
+        if self.config != config.num {
+            *self = Self { config: config.num, moved: std::mem::take(&mut self.moved), ..Self::default() };
         }
-        Ok(response) => debug!(reason = response.message, "auto-rebalance moves were refused"),
-        Err(error) => debug!(%error, "failed to propose auto-rebalance moves"),
+        self.moved.retain(|_, at| at.elapsed() < pause * SHARD_COOLDOWN_FACTOR);
+        let blocker = pending_work(scheduler, &machine);
+        self.quiet_since = blocker.is_none().then(|| self.quiet_since.unwrap_or_else(Instant::now));
+        let tolerance = rebalance::tolerance(scheduler, &machine);
+        let is_cooling_down = |shard| self.moved.contains_key(&shard);
+        // While shards or a leader move, the previous status stays.
+        let Ok(measured) =
+            blocking(|| rebalance::measure_and_plan(scheduler, &machine, tolerance, is_cooling_down))
+        else {
+            return;
+        };
+        self.status = Status { hot_shards: hot_shards(&measured, &config.shards), ..Status::default() };
+        let lasted = self.imbalances.observe(&measured.plan.moves, &measured.groups);
+        let Some(first) = measured.plan.moves.first() else { return };
+        let cause = describe_cause(first, &measured.groups);
+        let lasted = match first.reason {
+            // This has been measured for long enough once replicas have had their turn to leave.
+            Reason::Space => self.quiet_since.map_or(Duration::ZERO, |since| since.elapsed()),
+            Reason::Traffic | Reason::Size => lasted,
+        };
+        let remaining = pause.saturating_sub(lasted);
+        let shards = count_shards(measured.plan.moves.len());
+        self.status.description = if !settings.rebalances(config.cluster_version) {
+            if !remaining.is_zero() {
+                return;
+            }
+            self.status.is_manual = true;
+            format!(
+                "{cause}; moving {shards} would help: run flotilla ctl rebalance, or let the cluster do that \
+                 with flotilla ctl settings auto-rebalance=1"
+            )
+        } else if let Some(blocker) = blocker {
+            format!("{cause}; the move of {shards} waits because {blocker}")
+        } else if !remaining.is_zero() {
+            format!("{cause}; {shards} will move in {} (rebalance-pause)", format::duration(remaining))
+        } else {
+            let moves = first_step(&measured);
+            let description = format!("{cause}; moving {}", count_shards(moves.len()));
+            if !self.propose(controller, MoveMany { base: config.num, moves }).await {
+                return;
+            }
+            info!(event = "auto_rebalance", config = self.config, "{description}");
+            description
+        };
     }
+
+    /// Returns whether the moves were accepted. After a failure, the next poll makes a new plan.
+    async fn propose(&mut self, controller: &Group<ShardCtrler>, request: MoveMany) -> bool {
+        let moved: Vec<_> = request.moves.iter().map(|it| (it.shard, Instant::now())).collect();
+        let now_ms = controller.command_timestamp().await;
+        match controller.propose(Command { request_id: 0, now_ms, kind: Some(Kind::MoveMany(request)) }).await
+        {
+            Ok(response) if response.code() == Code::Ok => {
+                self.moved.extend(moved);
+                self.config = response.config;
+                self.imbalances = Imbalances::default();
+                self.quiet_since = None;
+                return true;
+            }
+            Ok(response) => debug!(reason = response.message, "automatic shard moves were refused"),
+            Err(error) => debug!(%error, "failed to propose automatic shard moves"),
+        }
+        false
+    }
+}
+
+/// For each group that the latest plan relieves, since when that has been so, and its highest traffic since.
+#[derive(Default)]
+struct Imbalances(BTreeMap<u64, (Instant, u64)>);
+
+impl Imbalances {
+    /// Records the latest plan, and returns how long the oldest of its imbalances has lasted.
+    fn observe(&mut self, moves: &[PlannedMove], groups: &BTreeMap<u64, GroupLoad>) -> Duration {
+        let observe = |planned: &PlannedMove| {
+            let traffic = groups[&planned.from].milli_cost;
+            // After a burst, the average decays slowly and stays just as uneven.
+            let has_ended = |peak: u64| planned.reason == Reason::Traffic && traffic < peak / 2;
+            let earlier = self.0.get(&planned.from).copied().filter(|(_, peak)| !has_ended(*peak));
+            let (since, peak) = earlier.unwrap_or((Instant::now(), 0));
+            (planned.from, (since, peak.max(traffic)))
+        };
+        self.0 = moves.iter().map(observe).collect();
+        self.0.values().map(|(since, _)| since.elapsed()).max().unwrap_or_default()
+    }
+}
+
+/// Describes the repair, backup or other work that automatic moves must wait for.
+fn pending_work(scheduler: &Scheduler, machine: &ShardCtrler) -> Option<String> {
+    let liveness = &scheduler.liveness;
+    let availability = |node| auto_join::availability(liveness, node);
+    growth::pending_work(machine, availability, |group, node| liveness.has_stopped(node, group.gid)).or_else(
+        || {
+            let running = machine.migrations().values().find(|job| !job.state().is_terminal());
+            running.map(|job| format!("migration {} is running", job.id))
+        },
+    )
+}
+
+/// Returns the first moves from each group.
+fn first_step(measured: &MeasuredPlan) -> Vec<Move> {
+    let mut taken = BTreeMap::<u64, (usize, u64)>::new();
+    let moves = measured.plan.moves.iter().filter(|planned| {
+        let (count, bytes) = taken.entry(planned.from).or_default();
+        let is_in_step = *count < STEP_SHARDS_MAX && *bytes < STEP_BYTES_MAX;
+        *count += 1;
+        *bytes = bytes.saturating_add(measured.loads[planned.shard as usize].bytes);
+        is_in_step
+    });
+    moves.map(|planned| Move { shard: planned.shard, gid: planned.to }).collect()
+}
+
+fn describe_cause(planned: &PlannedMove, groups: &BTreeMap<u64, GroupLoad>) -> String {
+    let gid = planned.from;
+    let (quantity, name): (fn(&GroupLoad) -> u64, _) = match planned.reason {
+        Reason::Space => return format!("a disk of group {gid} is nearly full"),
+        Reason::Traffic => (|group| group.milli_cost, "traffic"),
+        Reason::Size => (|group| group.bytes, "data"),
+    };
+    let percent = percent_of(quantity(&groups[&gid]), groups.values().map(quantity));
+    format!("group {gid}, one of {}, has {percent}% of the {name}", groups.len())
+}
+
+fn hot_shards(measured: &MeasuredPlan, owners: &[u64]) -> Vec<HotShard> {
+    let describe = |&shard: &u32| {
+        let load = &measured.loads[shard as usize];
+        let all = measured.groups.values().map(|group| group.milli_cost);
+        let traffic_percent = percent_of(rebalance::traffic(load), all);
+        HotShard { shard, gid: owners[shard as usize], milli_ops: load.milli_ops, traffic_percent }
+    };
+    measured.plan.hot_shards.iter().take(HOT_SHARDS_MAX).map(describe).collect()
+}
+
+fn percent_of(part: u64, all: impl Iterator<Item = u64>) -> u32 {
+    let total: u128 = all.map(u128::from).sum();
+    u32::try_from(u128::from(part) * 100 / total.max(1)).unwrap_or(100)
+}
+
+fn count_shards(count: usize) -> String {
+    if count == 1 { "1 shard".to_owned() } else { format!("{count} shards") }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
-    use flotilla_shardctrler::load_balance::{self, ShardUsage};
-
     use super::*;
 
-    /// Counts the moves in one hour if, at each step, the shards of the group with more shards are hot.
-    async fn moves_in_an_hour(shard_cooldown: Duration) -> usize {
-        let mut owners = vec![1, 1, 2, 2];
-        let mut recent = RecentMoves::default();
-        let mut count = 0;
-        for _ in 0..SHARD_COOLDOWN_FACTOR {
-            let fuller = if owners.iter().filter(|owner| **owner == 1).count() >= 2 { 1 } else { 2 };
-            let load = |owner: &u64| ShardUsage { bytes: 0, milli_ops: u64::from(*owner == fuller) << 30 };
-            let loads: Vec<ShardUsage> = owners.iter().map(load).collect();
-            let planned = load_balance::plan(&owners, &loads, &BTreeSet::from([1, 2]), 20).moves.into_iter();
-            let planned = planned.map(|shard_move| PlannedMove {
-                shard: shard_move.shard,
-                to: shard_move.to,
-                ..Default::default()
-            });
-            let moves = recent.select_moves(&planned.collect::<Vec<_>>(), shard_cooldown);
-            recent.record(&moves);
-            moves.iter().for_each(|shard_move| owners[shard_move.shard as usize] = shard_move.gid);
-            count += moves.len();
-            tokio::time::advance(Duration::from_secs(REBALANCE_PAUSE_SECONDS_DEFAULT)).await;
-        }
-        count
-    }
-
     #[tokio::test(start_paused = true)]
-    async fn oscillating_load_moves_each_shard_at_most_once_an_hour() {
-        assert!(moves_in_an_hour(Duration::ZERO).await >= 30, "without a cooldown every step moves a shard");
-        let moves =
-            moves_in_an_hour(Duration::from_secs(REBALANCE_PAUSE_SECONDS_DEFAULT) * SHARD_COOLDOWN_FACTOR)
-                .await;
-        assert!((1..=4).contains(&moves), "{moves} moves of four shards");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn cooldown_starts_when_config_settles() {
-        let mut cooldown = Cooldown::default();
-        let mut observed = Vec::new();
-        for settled in [Some(1), Some(1), None, None, Some(2), Some(2), Some(3)] {
-            observed.push(cooldown.observe(settled).map(|settled_for| settled_for.as_secs()));
-            tokio::time::advance(Duration::from_secs(200)).await;
+    async fn imbalance_must_last_in_one_group_and_not_fade() {
+        let mut imbalances = Imbalances::default();
+        let mut lasted = Vec::new();
+        for (from, milli_cost) in [(1, 800), (1, 1000), (1, 700), (1, 490), (1, 400), (2, 400), (1, 400)] {
+            let planned = PlannedMove { shard: 0, from, to: 3, reason: Reason::Traffic };
+            let groups = [(from, GroupLoad { milli_cost, ..GroupLoad::default() })].into();
+            lasted.push(imbalances.observe(&[planned], &groups).as_secs());
+            tokio::time::advance(POLL_INTERVAL).await;
         }
-        assert_eq!(observed, [Some(0), Some(200), None, None, Some(0), Some(200), Some(0)]);
+        assert_eq!(lasted, [0, 5, 10, 0, 5, 0, 0]);
     }
 }

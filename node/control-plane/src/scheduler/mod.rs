@@ -118,13 +118,14 @@ pub struct Scheduler {
     pub reports: LoadReports,
     context: Arc<NodeContext>,
     balancing: Arc<Mutex<PendingBalancing>>,
+    shard_balancing: Arc<Mutex<auto_rebalance::Status>>,
 }
 
 impl Scheduler {
     pub fn new(context: Arc<NodeContext>) -> Self {
         let liveness = Liveness::default();
         let reports = LoadReports::default();
-        Self { liveness, reports, context, balancing: Arc::default() }
+        Self { liveness, reports, context, balancing: Arc::default(), shard_balancing: Arc::default() }
     }
 
     /// Schedules whenever the local controller replica `group` leads. Runs until that replica stops.
@@ -168,6 +169,7 @@ impl Scheduler {
                 stopping: self.liveness.is_stopping(*node),
             }
         };
+        let shards = self.shard_balancing.lock().clone();
         GetSchedulerStatusResponse {
             leader: None,
             nodes: health.iter().map(node).collect(),
@@ -175,9 +177,9 @@ impl Scheduler {
             auto_join: auto_join::assess(&self.liveness, &machine)
                 .map_or_else(String::new, |it| it.to_string()),
             balancing: self.balancing.lock().describe(),
-            shard_balancing: String::new(),
-            shard_balancing_is_manual: false,
-            hot_shards: Vec::new(),
+            shard_balancing: shards.description,
+            shard_balancing_is_manual: shards.is_manual,
+            hot_shards: shards.hot_shards,
             node_lost_after_ms: u64::try_from(policy.node_lost_after.as_millis()).unwrap_or(u64::MAX),
             replica_changes_max: u32::try_from(policy.replica_changes_max).unwrap_or(u32::MAX),
         }

@@ -4,25 +4,37 @@
 //! group has reported. A plan takes effect as one config, and only if no other one was committed in
 //! between.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{
-    GroupLoad, GroupLoadReport, GroupRecord, LoadSpread, PlanRebalanceResponse, PlannedMove, ShardLoad,
+    GroupLoad, GroupLoadReport, GroupRecord, LoadSpread, NodeUsage, PlanRebalanceResponse, PlannedMove,
+    ShardLoad,
 };
 use flotilla_shardctrler::ShardCtrler;
+use flotilla_shardctrler::api::GroupState;
 use flotilla_shardctrler::api::settings::REBALANCE_TOLERANCE_PERCENT_DEFAULT;
-use flotilla_shardctrler::api::{ClusterSettings, GroupState};
-use flotilla_shardctrler::load_balance::{self, BalancePlan, ShardUsage};
+use flotilla_shardctrler::load_balance::{self, BalancePlan, Capacity, ShardUsage, Tolerance};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::Scheduler;
+use super::liveness::Liveness;
+
 /// The age at which a load report expires.
 const REPORT_MAX_AGE: Duration = Duration::from_secs(20);
-/// The fixed cost of one leader, in thousandths of an operation per second. It keeps small differences
-/// between nearly idle groups from causing leader transfers.
-const LEADER_MILLI_OPS: u64 = 200_000;
+/// The fixed cost of one leader, in the unit of `ShardLoad::milli_cost`. It keeps small differences between
+/// nearly idle groups from causing leader transfers.
+const LEADER_MILLI_COST: u64 = 200_000;
+/// The size that is added to every shard, so that a cluster with little data is balanced by shard count.
+const EMPTY_SHARD_BYTES: u64 = 1024;
+/// The CPU use at which a node is overloaded.
+const OVERLOADED_CPU_PERCENT: u32 = 90;
+/// The part of a node's usable space up to which it receives shards, and the part above which shards leave
+/// it. The gap keeps them from moving back. Replicas leave earlier, which is usually enough.
+const TARGET_FILL_PERCENT_MAX: u64 = 80;
+const FULL_PERCENT: u64 = 90;
 
 struct LoadReport {
     incarnation: u64,
@@ -52,8 +64,8 @@ impl LoadReports {
         }
     }
 
-    /// Returns a function for the load that a group's leader puts on its node, in thousandths of an operation
-    /// per second.
+    /// Returns a function for the load that a group's leader puts on its node, in the unit of
+    /// `ShardLoad::milli_cost`.
     ///
     /// `shards` is the owner of each shard. The load is `None` unless a current report covers all of the
     /// group's shards, which is not the case just after a move or a leader change.
@@ -65,23 +77,23 @@ impl LoadReports {
 
     fn leader_cost(&self, group: &GroupRecord, shards: &[u64], owned: usize) -> Option<u64> {
         if group.gid == 0 {
-            return Some(LEADER_MILLI_OPS);
+            return Some(LEADER_MILLI_COST);
         }
         let reports = self.0.lock();
         let reported = &reports.get(&group.gid).filter(|report| report.is_current_for(group))?.shards;
         let is_own = |shard: &ShardLoad| shards.get(shard.shard as usize) == Some(&group.gid);
         let reported_count = reported.iter().filter(|shard| is_own(shard)).count();
-        let sum = reported.iter().fold(LEADER_MILLI_OPS, |sum, shard| sum.saturating_add(shard.milli_ops));
+        let sum = reported.iter().fold(LEADER_MILLI_COST, |sum, shard| sum.saturating_add(traffic(shard)));
         (reported_count >= owned).then_some(sum)
     }
 
     /// Returns the load of each shard as reported by its owner, or a message for the operator if one is
     /// missing.
-    fn loads(&self, machine: &ShardCtrler, live: &[&GroupRecord]) -> Result<Vec<ShardUsage>, String> {
+    fn loads(&self, machine: &ShardCtrler) -> Result<Vec<ShardLoad>, String> {
         let reports = self.0.lock();
         let shards = &machine.latest_config().shards;
         let mut loads = vec![None; shards.len()];
-        for group in live {
+        for group in machine.live_groups() {
             let report = reports.get(&group.gid).filter(|report| report.is_current_for(group));
             let report = report.ok_or_else(|| {
                 format!(
@@ -90,17 +102,15 @@ impl LoadReports {
                     group.gid
                 )
             })?;
-            for reported in &report.shards {
-                let index = reported.shard as usize;
-                if shards.get(index) == Some(&group.gid) {
-                    loads[index] = Some(ShardUsage { bytes: reported.bytes, milli_ops: reported.milli_ops });
-                }
+            for reported in
+                report.shards.iter().filter(|it| shards.get(it.shard as usize) == Some(&group.gid))
+            {
+                loads[reported.shard as usize] = Some(*reported);
             }
         }
         // If a shard that has just arrived counted as empty, the planner would send more shards to its group.
-        let is_live = |gid: &u64| live.iter().any(|group| group.gid == *gid);
         let checked = loads.into_iter().zip(shards).zip(0..).map(|((load, gid), shard)| match load {
-            None if is_live(gid) => Err(format!(
+            None if *gid != 0 => Err(format!(
                 "group {gid} has not reported the load of shard {shard} yet, because the shard or the leader \
                  has just moved: retry in 10 s"
             )),
@@ -110,99 +120,171 @@ impl LoadReports {
     }
 }
 
-/// Plans moves that even out the groups' load. A `tolerance_percent` of 0 selects the cluster setting.
+/// Returns the cost of a shard's requests. Before cluster version 2, only their number is known.
+pub(super) fn traffic(load: &ShardLoad) -> u64 {
+    load.milli_cost.max(load.milli_ops)
+}
+
+/// A plan, and the measurements that it is based on.
+pub(super) struct MeasuredPlan {
+    /// The load of each shard, indexed by shard.
+    pub loads: Vec<ShardLoad>,
+    /// The sum of those loads for each `Live` group, by gid.
+    pub groups: BTreeMap<u64, GroupLoad>,
+    pub plan: BalancePlan,
+}
+
+/// Returns the tolerance of automatic moves.
+pub(super) fn tolerance(scheduler: &Scheduler, machine: &ShardCtrler) -> Tolerance {
+    let cluster_settings = machine.registry().settings.unwrap_or_default();
+    let node_settings = &scheduler.context.options.settings;
+    Tolerance {
+        percent: cluster_settings.rebalance_tolerance_percent.unwrap_or(REBALANCE_TOLERANCE_PERCENT_DEFAULT),
+        traffic_min: node_settings.balance_traffic_min.saturating_mul(1000),
+        bytes_min: node_settings.balance_bytes_min,
+    }
+}
+
+/// Plans moves of the shards that are neither pinned nor `is_excluded`.
 ///
-/// The response carries a refusal if shards are still moving or a load report is missing.
-pub fn plan(machine: &ShardCtrler, reports: &LoadReports, tolerance_percent: u64) -> PlanRebalanceResponse {
-    let registry = machine.registry();
-    let settings: ClusterSettings = registry.settings.unwrap_or_default();
-    let tolerance = match tolerance_percent {
-        0 => settings.rebalance_tolerance_percent.unwrap_or(REBALANCE_TOLERANCE_PERCENT_DEFAULT),
-        requested => requested,
-    };
-    let live: Vec<&GroupRecord> =
-        active_shard_groups(machine).filter(|group| group.state() == GroupState::Live).collect();
-    let latest = machine.latest_config();
-    let config = latest.num;
-    let refused = |refusal| PlanRebalanceResponse { refusal, config, ..PlanRebalanceResponse::default() };
+/// # Errors
+/// Returns a message for the operator if shards are still moving or a load report is missing.
+pub(super) fn measure_and_plan(
+    scheduler: &Scheduler,
+    machine: &ShardCtrler,
+    tolerance: Tolerance,
+    is_excluded: impl Fn(u32) -> bool,
+) -> Result<MeasuredPlan, String> {
+    let config = machine.latest_config();
     if let Some(group) = find_unsettled_group(machine) {
-        return refused(format!(
-            "shards are still moving: group {} has settled config {} of {config}; retry when the \
-             moves have finished",
-            group.gid, group.settled
+        return Err(format!(
+            "shards are still moving: group {} has settled config {} of {}; retry when the moves have finished",
+            group.gid, group.settled, config.num
         ));
     }
-    let loads = match reports.loads(machine, &live) {
-        Ok(loads) => loads,
-        Err(refusal) => return refused(refusal),
+    let loads = scheduler.reports.loads(machine)?;
+    let empty = |group: &GroupRecord| (group.gid, GroupLoad { gid: group.gid, ..GroupLoad::default() });
+    let mut groups: BTreeMap<u64, GroupLoad> = machine.live_groups().map(empty).collect();
+    let mut shards = Vec::new();
+    for ((load, owner), shard) in loads.iter().zip(&config.shards).zip(0..) {
+        if let Some(group) = groups.get_mut(owner) {
+            group.shards += 1;
+            group.bytes = group.bytes.saturating_add(load.bytes);
+            group.milli_ops = group.milli_ops.saturating_add(load.milli_ops);
+            group.milli_cost = group.milli_cost.saturating_add(traffic(load));
+        }
+        shards.push(ShardUsage {
+            owner: *owner,
+            traffic: traffic(load),
+            bytes: load.bytes.saturating_add(EMPTY_SHARD_BYTES),
+            is_fixed: machine.is_pinned(shard) || is_excluded(shard),
+        });
+    }
+    let plan = load_balance::plan(&shards, &capacities(&scheduler.liveness, machine), tolerance);
+    Ok(MeasuredPlan { loads, groups, plan })
+}
+
+/// Returns what the nodes of each `Live` group can bear. The groups on a node share its space equally.
+fn capacities(liveness: &Liveness, machine: &ShardCtrler) -> BTreeMap<u64, Capacity> {
+    let mut groups_on_node = BTreeMap::<u64, u64>::new();
+    for replica in machine.live_groups().flat_map(|group| &group.replicas) {
+        *groups_on_node.entry(replica.node).or_default() += 1;
+    }
+    let capacity = |group: &GroupRecord| {
+        let leader = liveness.leader(group).and_then(|node| liveness.usage(node));
+        let is_overloaded = leader.is_some_and(|usage| usage.cpu_percent >= OVERLOADED_CPU_PERCENT);
+        let mut capacity = Capacity { is_overloaded, ..Capacity::UNLIMITED };
+        for node in group.replicas.iter().map(|replica| replica.node) {
+            let unknown = (if liveness.is_disk_low(node) { 0 } else { u64::MAX }, 0);
+            let (room, excess) = liveness.usage(node).map_or(unknown, room_and_excess);
+            capacity.room_bytes = capacity.room_bytes.min(room / groups_on_node[&node]);
+            capacity.excess_bytes = capacity.excess_bytes.max(excess / groups_on_node[&node]);
+        }
+        (group.gid, capacity)
     };
-    let gids: BTreeSet<u64> = live.iter().map(|group| group.gid).collect();
-    let planned = load_balance::plan(&latest.shards, &loads, &gids, tolerance);
-    let groups = live.iter().map(|group| group_load(group.gid, &latest.shards, &loads)).collect();
-    PlanRebalanceResponse { config, groups, ..plan_response(&planned) }
+    machine.live_groups().map(capacity).collect()
 }
 
-fn active_shard_groups(machine: &ShardCtrler) -> impl Iterator<Item = &GroupRecord> {
-    machine.registry().groups.iter().filter(|group| group.gid != 0 && group.state() != GroupState::TornDown)
+/// Returns the bytes that a node may receive, and the bytes that should leave it.
+fn room_and_excess(usage: NodeUsage) -> (u64, u64) {
+    let at_fill = |percent: u64| usage.data_bytes.saturating_add_signed(usage.spare_bytes) / 100 * percent;
+    let room = at_fill(TARGET_FILL_PERCENT_MAX).saturating_sub(usage.data_bytes);
+    let relieved = at_fill(TARGET_FILL_PERCENT_MAX.midpoint(FULL_PERCENT));
+    (room, if usage.data_bytes > at_fill(FULL_PERCENT) { usage.data_bytes - relieved } else { 0 })
 }
 
-/// Returns a group that has not settled the latest config (finished all its shard moves up to it), if there
-/// is one.
-pub(super) fn find_unsettled_group(machine: &ShardCtrler) -> Option<&GroupRecord> {
-    active_shard_groups(machine).find(|group| group.settled < machine.latest_config().num)
-}
-
-fn plan_response(planned: &BalancePlan) -> PlanRebalanceResponse {
-    let spread = |spread: load_balance::LoadSpread| LoadSpread {
-        heaviest: spread.heaviest,
-        lightest: spread.lightest,
+/// Answers `PlanRebalance`. A `tolerance_percent` of 0 selects the cluster setting.
+pub fn plan(scheduler: &Scheduler, machine: &ShardCtrler, tolerance_percent: u64) -> PlanRebalanceResponse {
+    let automatic = tolerance(scheduler, machine);
+    let percent = if tolerance_percent == 0 { automatic.percent } else { tolerance_percent };
+    // An operator who asks for it gets even sizes, however small they are.
+    let tolerance = Tolerance { percent, bytes_min: 0, ..automatic };
+    let config = machine.latest_config().num;
+    let MeasuredPlan { loads, groups, plan } = match measure_and_plan(scheduler, machine, tolerance, |_| {
+        false
+    }) {
+        Ok(measured) => measured,
+        Err(refusal) => return PlanRebalanceResponse { refusal, config, ..PlanRebalanceResponse::default() },
     };
-    let planned_move = |planned_move: &load_balance::PlannedMove| PlannedMove {
-        shard: planned_move.shard,
-        from: planned_move.from,
-        to: planned_move.to,
-        bytes: planned_move.bytes,
+    let spread = |load_balance::LoadSpread { heaviest, lightest }| Some(LoadSpread { heaviest, lightest });
+    let planned_move = |load_balance::PlannedMove { shard, from, to, .. }| PlannedMove {
+        shard,
+        from,
+        to,
+        bytes: loads[shard as usize].bytes,
     };
     PlanRebalanceResponse {
-        moves: planned.moves.iter().map(planned_move).collect(),
-        before: Some(spread(planned.before)),
-        after: Some(spread(planned.after)),
+        config,
+        moves: plan.moves.into_iter().map(planned_move).collect(),
+        before: spread(plan.before),
+        after: spread(plan.after),
+        groups: groups.into_values().collect(),
         ..PlanRebalanceResponse::default()
     }
 }
 
-fn group_load(gid: u64, shards: &[u64], loads: &[ShardUsage]) -> GroupLoad {
-    let own = shards.iter().zip(loads).filter(|(owner, _)| **owner == gid);
-    own.fold(GroupLoad { gid, ..GroupLoad::default() }, |sum, (_, load)| GroupLoad {
-        shards: sum.shards + 1,
-        bytes: sum.bytes.saturating_add(load.bytes),
-        milli_ops: sum.milli_ops.saturating_add(load.milli_ops),
-        ..sum
-    })
+/// Returns a group that has not settled the latest config (finished all its shard moves up to it), if there
+/// is one.
+fn find_unsettled_group(machine: &ShardCtrler) -> Option<&GroupRecord> {
+    let is_active = |group: &&GroupRecord| group.gid != 0 && group.state() != GroupState::TornDown;
+    machine
+        .registry()
+        .groups
+        .iter()
+        .filter(is_active)
+        .find(|group| group.settled < machine.latest_config().num)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    #[test]
+    fn node_between_the_two_marks_neither_receives_nor_sheds() {
+        let at = |data_bytes, spare_bytes| {
+            room_and_excess(NodeUsage { data_bytes, spare_bytes, ..Default::default() })
+        };
+        assert_eq!(
+            [at(300, 700), at(800, 200), at(900, 100), at(950, 50)],
+            [(500, 0), (0, 0), (0, 0), (0, 100)]
+        );
+        assert_eq!(at(300, -1000), (0, 300), "another program has filled the disk");
+    }
+
     #[tokio::test(start_paused = true)]
     async fn leader_cost_requires_fresh_report_of_all_shards() {
         let reports = LoadReports::default();
         let group = GroupRecord { gid: 7, incarnation: 3, ..GroupRecord::default() };
         let report = |incarnation, shards: &[(u32, u64)]| {
-            let load = |(shard, milli_ops): &(u32, u64)| ShardLoad {
-                shard: *shard,
-                bytes: 1,
-                milli_ops: *milli_ops,
-                milli_cost: 0,
-            };
+            let load =
+                |&(shard, milli_cost): &(u32, u64)| ShardLoad { shard, milli_cost, bytes: 1, milli_ops: 1 };
             let shards = shards.iter().map(load).collect();
             reports.record(vec![GroupLoadReport { gid: 7, incarnation, shards }]);
         };
         let cost = || reports.leader_costs(&[7, 8, 7])(&group);
         assert_eq!(cost(), None, "no report yet");
         report(3, &[(0, 5_000), (1, 1_000), (2, 4_000)]);
-        assert_eq!(cost(), Some(LEADER_MILLI_OPS + 10_000), "an outgoing shard still counts");
+        assert_eq!(cost(), Some(LEADER_MILLI_COST + 10_000), "an outgoing shard still counts");
         report(3, &[(0, 5_000), (1, 1_000)]);
         assert_eq!(cost(), None, "shard 2 has not been measured yet");
         report(2, &[(0, 5_000), (2, 4_000)]);
@@ -213,7 +295,7 @@ mod tests {
         assert_eq!(cost(), None, "the report has expired");
         assert_eq!(
             reports.leader_costs(&[7, 8, 7])(&GroupRecord::default()),
-            Some(LEADER_MILLI_OPS),
+            Some(LEADER_MILLI_COST),
             "the controller has only the fixed cost"
         );
     }

@@ -4,11 +4,19 @@
 //! within milliseconds, and a node that was down sees it when it reconnects. A setting that is unset takes
 //! its default.
 
+use flotilla_types::cluster_version;
 use flotilla_types::limits::REPLICAS_MAX;
 
 pub use super::generated::ClusterSettings;
 
 impl ClusterSettings {
+    /// Returns whether the scheduler moves shards by load. If `auto_rebalance` is unset, it does so in a cluster
+    /// that creates its own groups, from the cluster version that keeps an operator's moves in place.
+    pub fn rebalances(&self, version: u32) -> bool {
+        let by_default = self.groups_per_node.unwrap_or(0) > 0 && version >= cluster_version::SECOND;
+        self.auto_rebalance.map_or(by_default, |value| value == 1)
+    }
+
     /// Returns the time for which a watched shard retains its events, in milliseconds.
     pub fn watch_keep_ms(&self) -> u64 {
         self.watch_keep_seconds.unwrap_or(WATCH_KEEP_SECONDS_DEFAULT).saturating_mul(1000)
@@ -45,7 +53,7 @@ pub const NODE_LOST_AFTER_MS_MIN: u64 = 8000;
 pub const REBALANCE_TOLERANCE_PERCENT_DEFAULT: u64 = 20;
 
 /// The value of `rebalance_pause_seconds` while it is unset.
-pub const REBALANCE_PAUSE_SECONDS_DEFAULT: u64 = 120;
+pub const REBALANCE_PAUSE_SECONDS_DEFAULT: u64 = 30;
 
 /// The value of `move_bytes_per_second` while it is unset.
 pub const MOVE_BYTES_PER_SECOND_DEFAULT: u64 = 0;
@@ -114,7 +122,7 @@ pub const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: "auto-rebalance",
-        description: "rebalance shards by load automatically (1: on, 0: off)",
+        description: "move shards by load (1: on, 0: off; default: on with groups-per-node)",
         default: 0,
         duration_unit: None,
         range: (0, 1),
@@ -124,7 +132,7 @@ pub const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: "rebalance-tolerance-percent",
-        description: "load above the average, in percent, that a group may have",
+        description: "traffic or size above the average, in percent, that a group may have",
         default: REBALANCE_TOLERANCE_PERCENT_DEFAULT,
         duration_unit: None,
         range: (1, 1000),
@@ -134,7 +142,7 @@ pub const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: "rebalance-pause",
-        description: "time without shard moves before an automatic rebalance",
+        description: "duration of shard imbalance before an automatic move",
         default: REBALANCE_PAUSE_SECONDS_DEFAULT,
         duration_unit: Some("s"),
         range: (1, 86_400),
@@ -297,6 +305,17 @@ mod tests {
         let accepts = |value| setting.set_from_str(&mut ClusterSettings::default(), value).is_ok();
         assert!(["0", "8000ms", "10m", "default"].into_iter().all(accepts));
         assert!(!accepts("1ms") && !accepts("7999ms"));
+    }
+
+    #[test]
+    fn cluster_that_creates_its_groups_rebalances_once_it_can_pin_shards() {
+        let rebalances = |auto_rebalance, groups_per_node| {
+            [1, 2].map(|it| {
+                ClusterSettings { auto_rebalance, groups_per_node, ..Default::default() }.rebalances(it)
+            })
+        };
+        assert_eq!([rebalances(None, Some(1)), rebalances(None, None)], [[false, true], [false; 2]]);
+        assert_eq!([rebalances(Some(0), Some(1)), rebalances(Some(1), None)], [[false; 2], [true; 2]]);
     }
 
     #[test]

@@ -22,7 +22,7 @@ async fn settings_show_effective_values_and_accept_units() {
     assert_eq!(summary(rate), json!([0, "0", "default"]));
     assert_eq!(rate["unit"], "bytes_per_second");
     assert_eq!(summary(&unset["node-lost-after"]), json!([600_000, "10m", "default"]));
-    assert_eq!(summary(&unset["rebalance-pause"]), json!([120, "2m", "default"]));
+    assert_eq!(summary(&unset["rebalance-pause"]), json!([30, "30s", "default"]));
 
     let changed = settings(&cluster, &["move-bytes-per-second=50MB/s", "node-lost-after=90000ms"]).await;
     assert_eq!(summary(&changed["move-bytes-per-second"]), json!([50_000_000, "50MB/s", "cluster"]));

@@ -257,7 +257,7 @@ async fn move_converges_by_throttling_faster_writers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn manual_and_auto_rebalance_equalize_group_sizes() {
+async fn rebalance_equalizes_group_sizes() {
     let cluster = Cluster::builder().shards(8).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
@@ -293,22 +293,6 @@ async fn manual_and_auto_rebalance_equalize_group_sizes() {
         dry_run_rebalance().await["moves"].as_array().is_some_and(Vec::is_empty),
         "nothing is left to move"
     );
-    // Automatic rebalancing: move every shard to group 1 and expect some to move back.
-    for shard in shards_of(&balanced, 2) {
-        cluster.move_no_wait(&client, shard, 1).await;
-    }
-    cluster.wait_settled(&client).await;
-    cluster.flotilla(&["ctl", "settings", "rebalance-pause=1s", "auto-rebalance=1"]).await.expect(0, &[]);
-    flotilla_e2e::cluster::eventually(
-        "auto-rebalance moves shards back",
-        Duration::from_secs(60),
-        async || {
-            let config = cluster.config(&client).await;
-            if shards_of(&config, 2).len() >= 2 { Ok(()) } else { Err(format!("{config:?}")) }
-        },
-    )
-    .await;
-    cluster.wait_settled(&client).await;
     assert_get_all(&client, &data).await;
     cluster.finish().await;
 }
