@@ -251,7 +251,7 @@ pub struct Overrides {
     /// Raise the cluster setting `replicas` when the faults begin, and lower it halfway through them.
     #[arg(long, conflicts_with_all = ["case", "operator_errors"])]
     pub resize: bool,
-    /// Restart nodes as this release or the next one during the faults, and finalize the upgrade.
+    /// Restart nodes as this release or the previous one during the faults, and finalize the upgrade.
     #[arg(long, conflicts_with_all = [
         "case", "operator_errors", "scale", "clock_jumps", "continuous", "loses_quorum",
     ])]

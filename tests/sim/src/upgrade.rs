@@ -1,6 +1,7 @@
 //! A rolling upgrade among faults, with rollbacks before, during and after its Finalize.
 //!
-//! The next release differs only in the cluster versions that it supports.
+//! The cluster starts at the previous release's cluster version. A node of that release is this build without
+//! support for the newer version.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +19,8 @@ use crate::net::HostId;
 use crate::run::{RunError, wait_for_convergence};
 use crate::world::World;
 
-/// The cluster versions of the next release.
-pub const NEXT: SupportedVersions = SupportedVersions { min: SUPPORTED.max, max: SUPPORTED.max + 1 };
+/// The cluster versions of a node that imitates the previous release.
+pub const PREVIOUS: SupportedVersions = SupportedVersions { min: SUPPORTED.min, max: SUPPORTED.min };
 
 const STEP_INTERVAL: Duration = Duration::from_millis(700);
 /// How long the healed cluster may take to finalize.
@@ -50,7 +51,7 @@ pub async fn finalize_unchecked(world: &World) {
     let Some(leader) = world.host_ids().into_iter().filter_map(replica).find(Group::is_leader) else {
         return;
     };
-    let kind = Some(Kind::Finalize(Finalize { cluster_version: NEXT.max }));
+    let kind = Some(Kind::Finalize(Finalize { cluster_version: SUPPORTED.max }));
     drop(timeout(STEP_INTERVAL, leader.propose(Command { request_id: 0, now_ms: 0, kind })).await);
 }
 
@@ -63,12 +64,12 @@ fn restart(world: &Arc<World>, id: HostId) {
 /// Restarts the nodes that the registry shows as old, one at a time, until a Finalize succeeds.
 async fn upgrade_and_finalize(world: &Arc<World>, client: &Client) {
     let admin = client.with_timeout(3 * STEP_INTERVAL).admin();
-    while admin.finalize(NEXT.max).await.is_err() {
+    while admin.finalize(SUPPORTED.max).await.is_err() {
         if world.plan.seed % 2 == 1 {
             Box::pin(finalize_unchecked(world)).await;
         }
         let nodes = admin.registry().await.unwrap_or_default().nodes;
-        for old in nodes.iter().filter(|record| record.cluster_version_max < NEXT.max) {
+        for old in nodes.iter().filter(|record| record.cluster_version_max < SUPPORTED.max) {
             restart(world, old.node);
             sleep(STEP_INTERVAL).await;
         }
@@ -97,7 +98,7 @@ pub(crate) async fn finish(world: &Arc<World>, client: &Client) -> Result<(), Ru
     finalized.map_err(|_| RunError::new("liveness", format!("not finalized after {TIMEOUT:?}")))?;
     Box::pin(wait_for_convergence(world, client)).await?;
     let versions = replica_versions(world);
-    if versions.iter().any(|version| *version != NEXT.max) {
+    if versions.iter().any(|version| *version != SUPPORTED.max) {
         return Err(RunError::new("upgrade", format!("the replicas have the cluster versions {versions:?}")));
     }
     Ok(())

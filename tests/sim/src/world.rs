@@ -87,7 +87,7 @@ pub struct World {
     reset: Mutex<Option<ClusterReset>>,
     /// Whether the operator has yet to run `flotilla init` on the current cluster.
     needs_init: AtomicBool,
-    /// The probability, in thousandths, that a node starts as the next release.
+    /// In an upgrade, the probability in thousandths that a node starts as this release, not the previous.
     pub(crate) upgraded_permille: Mutex<u64>,
 }
 
@@ -256,8 +256,8 @@ impl World {
         }
         let mut options = self.node_options(id);
         let rng = self.rng.fork("release", id).fork("life", self.host(id).incarnation());
-        if rng.permille(*self.upgraded_permille.lock()) {
-            options.settings.cluster_versions = crate::upgrade::NEXT;
+        if self.plan.upgrade && !rng.permille(*self.upgraded_permille.lock()) {
+            options.settings.cluster_versions = crate::upgrade::PREVIOUS;
         }
         self.start_with(id, options);
     }

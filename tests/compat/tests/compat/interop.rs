@@ -16,6 +16,7 @@ use flotilla_e2e::raw_requests::{now_ms, put, write_id};
 use flotilla_proto::kv_v1::txn_service_client::TxnServiceClient;
 use flotilla_proto::kv_v1::{self as kv, txn_step};
 use flotilla_test_support::tools;
+use flotilla_types::cluster_version::SUPPORTED;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -171,6 +172,7 @@ async fn assert_resumes(archive: &Path) {
     timeout(WAIT_TIMEOUT, event).await.expect("the watch reports the write after its cursor");
     drop(watch);
     cluster.flotilla(&["ctl", "finalize"]).await.expect(0, &[]);
+    assert_eq!(cluster.config(&client).await.cluster_version, SUPPORTED.max);
     assert_data_and_finish(cluster).await;
 }
 

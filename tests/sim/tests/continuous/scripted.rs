@@ -18,8 +18,9 @@ use flotilla_sim::restore_workload::{RestoreOutcome, request_restore};
 use flotilla_sim::run::{self, wait_for_convergence};
 use flotilla_sim::schedule_workload::{self, controller_state};
 use flotilla_sim::trace::Trace;
-use flotilla_sim::upgrade::{NEXT, replica_versions, restart_as};
+use flotilla_sim::upgrade::{PREVIOUS, replica_versions, restart_as};
 use flotilla_sim::world::World;
+use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
 use tokio::time::sleep;
 
 use crate::scripted::wait_until;
@@ -48,19 +49,20 @@ async fn restore(cluster: &Cluster, request: RunRequest) -> Result<(), String> {
     }
 }
 
-/// Returns a source that writes a point every second and keeps one base, and an empty cluster.
-async fn source_and_target(base_interval_ms: u64) -> (Cluster, Cluster) {
-    let plan = SimPlan {
+/// Returns a source that writes a point every second and keeps one base, and an empty cluster. `releases`
+/// has the cluster versions that the nodes of each support.
+async fn source_and_target(base_interval_ms: u64, releases: [SupportedVersions; 2]) -> (Cluster, Cluster) {
+    let [source_plan, target_plan] = releases.map(|cluster_versions| SimPlan {
         nodes: 3,
         shards: 2,
         groups: vec![(1, vec![1, 2, 3])],
-        settings: NodeSettings::default(),
+        settings: NodeSettings { cluster_versions, ..NodeSettings::default() },
         sync_ms: (1, 1),
         ..SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() })
-    };
-    let world = World::new(plan.clone(), Arc::new(Trace::new(None).unwrap()), PathBuf::from("/sim"));
+    });
+    let world = World::new(source_plan, Arc::new(Trace::new(None).unwrap()), PathBuf::from("/sim"));
     let source = start(world.clone()).await;
-    let target = start(world.second_cluster(SimPlan { seed: 2, shards: 3, ..plan })).await;
+    let target = start(world.second_cluster(SimPlan { seed: 2, shards: 3, ..target_plan })).await;
     let schedule = BackupSchedule {
         target: Some(JobTarget { url: url(PREFIX), ..JobTarget::default() }),
         interval_ms: base_interval_ms,
@@ -73,15 +75,15 @@ async fn source_and_target(base_interval_ms: u64) -> (Cluster, Cluster) {
     (source, target)
 }
 
-async fn source_and_standby() -> (Cluster, Cluster) {
-    let (source, standby) = Box::pin(source_and_target(3_600_000)).await;
+async fn source_and_standby(releases: [SupportedVersions; 2]) -> (Cluster, Cluster) {
+    let (source, standby) = Box::pin(source_and_target(3_600_000, releases)).await;
     restore(&standby, RunRequest { url: url(PREFIX), follow: true, ..RunRequest::default() }).await.unwrap();
     (source, standby)
 }
 
 #[tokio::test(start_paused = true)]
 async fn finished_restore_can_be_repeated_after_retention_has_deleted_its_point() {
-    let (source, target) = Box::pin(source_and_target(10_000)).await;
+    let (source, target) = Box::pin(source_and_target(10_000, [SUPPORTED; 2])).await;
     sleep(2 * SECOND).await;
     let at_ms = controller_state(&source.world).0.chain.unwrap().time_ms;
     let request = RunRequest { url: url(PREFIX), at_ms, ..RunRequest::default() };
@@ -94,7 +96,7 @@ async fn finished_restore_can_be_repeated_after_retention_has_deleted_its_point(
 
 #[tokio::test(start_paused = true)]
 async fn promotion_needs_no_force_once_the_points_of_a_lost_source_are_overdue() {
-    let (source, standby) = Box::pin(source_and_standby()).await;
+    let (source, standby) = Box::pin(source_and_standby([SUPPORTED; 2])).await;
     source.client.put("key", "old").await.unwrap();
     source.client.put_with_ttl("lease", "x", TTL).await.unwrap();
     let version = source.client.put_with_ttl("kept alive", "x", TTL).await.unwrap().version;
@@ -122,7 +124,7 @@ async fn promotion_needs_no_force_once_the_points_of_a_lost_source_are_overdue()
 
 #[tokio::test(start_paused = true)]
 async fn key_that_became_due_during_a_cutover_can_be_renewed_on_the_standby() {
-    let (source, standby) = Box::pin(source_and_standby()).await;
+    let (source, standby) = Box::pin(source_and_standby([SUPPORTED; 2])).await;
     for key in ["renewed", "not renewed"] {
         source.client.put_with_ttl(key, "x", TTL).await.unwrap();
     }
@@ -161,17 +163,31 @@ async fn key_that_became_due_during_a_cutover_can_be_renewed_on_the_standby() {
 
 #[tokio::test(start_paused = true)]
 async fn standby_and_source_are_finalized_while_the_backup_runs() {
-    let (source, standby) = Box::pin(source_and_standby()).await;
+    let (source, standby) = Box::pin(source_and_standby([PREVIOUS; 2])).await;
     for cluster in [&standby, &source] {
         for id in cluster.world.host_ids() {
-            restart_as(&cluster.world, id, NEXT).await;
+            restart_as(&cluster.world, id, SUPPORTED).await;
         }
         let admin = cluster.client.admin();
-        let config = admin.finalize(NEXT.max).await.unwrap().config;
+        let config = admin.finalize(SUPPORTED.max).await.unwrap().config;
         sleep(5 * SECOND).await;
-        assert_eq!(replica_versions(&cluster.world), [NEXT.max; 3]);
+        assert_eq!(replica_versions(&cluster.world), [SUPPORTED.max; 3]);
         assert_eq!(admin.registry().await.unwrap().group(1).unwrap().settled, config);
     }
+    Box::pin(assert_cutover_keeps_a_write(&source, &standby)).await;
+}
+
+/// Both cluster versions have the same backup format.
+#[tokio::test(start_paused = true)]
+async fn standby_follows_a_source_with_another_cluster_version() {
+    for releases in [[PREVIOUS, SUPPORTED], [SUPPORTED, PREVIOUS]] {
+        let (source, standby) = Box::pin(source_and_standby(releases)).await;
+        Box::pin(assert_cutover_keeps_a_write(&source, &standby)).await;
+        assert_eq!(replica_versions(&standby.world), [releases[1].max; 3]);
+    }
+}
+
+async fn assert_cutover_keeps_a_write(source: &Cluster, standby: &Cluster) {
     source.client.put("key", "new").await.unwrap();
     let from = source.client.admin();
     let to = standby.client.admin();

@@ -8,14 +8,15 @@ use std::time::Duration;
 use flotilla_client::{Client, ClientOptions, NewGroup};
 use flotilla_sim::host::Crash;
 use flotilla_sim::net::address;
-use flotilla_sim::upgrade::{NEXT, finalize_unchecked, replica_versions, restart_as};
+use flotilla_sim::plan::SimPlan;
+use flotilla_sim::upgrade::{PREVIOUS, finalize_unchecked, replica_versions, restart_as};
 use flotilla_sim::world::World;
 use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
 use tokio::time::sleep;
 
 use crate::scripted;
 
-const AFTER_NEXT: SupportedVersions = SupportedVersions { min: NEXT.max, max: NEXT.max + 1 };
+const NEXT: SupportedVersions = SupportedVersions { min: SUPPORTED.max, max: SUPPORTED.max + 1 };
 
 async fn assert_refuses_to_start(world: &Arc<World>, node: u64, versions: SupportedVersions) {
     world.crash(node, Crash::Kill);
@@ -27,48 +28,49 @@ async fn assert_refuses_to_start(world: &Arc<World>, node: u64, versions: Suppor
 
 #[test]
 fn node_can_roll_back_until_finalize_and_keeps_its_data_if_it_tries_later() {
-    scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
+    let plan = SimPlan { upgrade: true, ..scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]) };
+    scripted::with_cluster(plan, async |world, client| {
         let admin = client.admin();
         client.put("key", "value").await.expect("a write");
-        assert_refuses_to_start(&world, 1, AFTER_NEXT).await;
-        for (node, versions) in [(1, NEXT), (2, NEXT), (3, NEXT), (2, SUPPORTED)] {
+        assert_refuses_to_start(&world, 1, NEXT).await;
+        for (node, versions) in [(1, SUPPORTED), (2, SUPPORTED), (3, SUPPORTED), (2, PREVIOUS)] {
             restart_as(&world, node, versions).await;
         }
-        let refusal = admin.finalize(NEXT.max).await.expect_err("node 2 is old").to_string();
+        let refusal = admin.finalize(SUPPORTED.max).await.expect_err("node 2 is old").to_string();
         assert!(refusal.contains(": 2; upgrade them"), "{refusal}");
         // The leader refuses this one before it is in the log.
-        let refusal = admin.finalize(NEXT.max + 1).await.expect_err("it skips a version").to_string();
+        let refusal = admin.finalize(SUPPORTED.max + 1).await.expect_err("it skips a version").to_string();
         assert!(refusal.contains("cannot be replicated: it needs cluster version"), "{refusal}");
-        restart_as(&world, 2, NEXT).await;
-        assert_eq!(replica_versions(&world), [NEXT.min; 3]);
+        restart_as(&world, 2, SUPPORTED).await;
+        assert_eq!(replica_versions(&world), [SUPPORTED.min; 3]);
 
         world.crash(3, Crash::Kill);
-        let refusal = admin.finalize(NEXT.max).await.expect_err("node 3 is down").to_string();
+        let refusal = admin.finalize(SUPPORTED.max).await.expect_err("node 3 is down").to_string();
         assert!(refusal.contains("not finalized, because node 3"), "{refusal}");
         assert!(refusal.contains("failed a call from the controller's leader ("), "{refusal}");
 
         // If it stops just after that check, it misses the Finalize, and its disk admits the old release.
         Box::pin(finalize_unchecked(&world)).await;
-        admin.finalize(NEXT.max).await.expect("a repeated call needs no check");
-        restart_as(&world, 3, SUPPORTED).await;
+        admin.finalize(SUPPORTED.max).await.expect("a repeated call needs no check");
+        restart_as(&world, 3, PREVIOUS).await;
         let error = world.host(3).exit_result().expect("node 3 exits").expect_err("it fails").to_string();
         assert!(error.contains("upgrade this node") && !error.contains("corrupt"), "{error}");
-        restart_as(&world, 3, NEXT).await;
-        assert_refuses_to_start(&world, 1, SUPPORTED).await;
-        restart_as(&world, 1, AFTER_NEXT).await;
+        restart_as(&world, 3, SUPPORTED).await;
+        assert_refuses_to_start(&world, 1, PREVIOUS).await;
+        restart_as(&world, 1, NEXT).await;
 
         admin.join(vec![NewGroup { gid: 2, nodes: vec![1, 2, 3] }]).await.expect("a join");
         sleep(Duration::from_secs(10)).await;
-        assert_eq!(replica_versions(&world), [NEXT.max; 6]);
+        assert_eq!(replica_versions(&world), [SUPPORTED.max; 6]);
         assert!(client.get("key").await.expect("a read").is_some());
     });
 }
 
 #[test]
 fn new_cluster_starts_at_the_highest_version_that_all_its_nodes_support() {
-    for third in [SUPPORTED, NEXT] {
+    for third in [PREVIOUS, SUPPORTED] {
         scripted::with_world(scripted::plan(3, 2, Vec::new()), async |world| {
-            for (node, versions) in [(1, NEXT), (2, NEXT), (3, third)] {
+            for (node, versions) in [(1, SUPPORTED), (2, SUPPORTED), (3, third)] {
                 restart_as(&world, node, versions).await;
             }
             world.clone().init_cluster(1).await;
