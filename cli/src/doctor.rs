@@ -65,7 +65,9 @@ pub async fn run(global: &GlobalArgs, args: DoctorArgs) -> Result<()> {
         return Err(exists());
     }
     let cannot_write = || format!("cannot write {}", path.display());
-    let view = probe::detailed_view(global).await?;
+    let mut view = probe::detailed_view(global).await?;
+    // The archive is meant for other people, who must not learn the application's keys.
+    view.nodes.iter_mut().flat_map(|node| &mut node.status).for_each(|status| status.busy_keys.clear());
     let parent = path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
     // Only its owner can read the file, and it gets its name only when it is complete.
     let file = NamedTempFile::new_in(parent).with_context(cannot_write)?;

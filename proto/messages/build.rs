@@ -62,7 +62,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// Derives `Serialize` for the parts of a node's status that `flotilla status --json` shows.
 fn derive_status_json(config: &mut Config) {
     let shown = "DiskStatus ScrubStatus ReplicaStatus MemberStatus MoveProgress GroupStatus ShardStatus \
-                 MoveStatus IntentStatus";
+                 MoveStatus IntentStatus BusyKey";
     let omitted = "ReplicaStatus.diverged ReplicaStatus.mismatch ReplicaStatus.controller_time_ms \
                    ReplicaStatus.open_id ReplicaStatus.stall ReplicaStatus.stalled_ms MemberStatus.reverted \
                    MemberStatus.delay_ms GroupStatus.freezes GroupStatus.fenced ShardStatus.collection_pages";

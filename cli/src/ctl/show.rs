@@ -118,6 +118,11 @@ pub fn balancing(scheduler: &GetSchedulerStatusResponse) -> Option<&str> {
     Some(scheduler.balancing.as_str()).filter(|text| !text.is_empty())
 }
 
+/// Returns the scheduler's account of the shard moves that it makes or suggests, if there are any.
+pub fn shard_balancing(scheduler: &GetSchedulerStatusResponse) -> Option<&str> {
+    Some(scheduler.shard_balancing.as_str()).filter(|text| !text.is_empty())
+}
+
 /// Returns the scheduler's account of the cluster setting `groups-per-node`, unless that is off.
 pub fn auto_join(scheduler: &GetSchedulerStatusResponse) -> Option<&str> {
     Some(scheduler.auto_join.as_str()).filter(|text| !text.is_empty())

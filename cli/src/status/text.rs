@@ -7,7 +7,7 @@ use flotilla_admin::health::{
     ActiveMove, ClusterView, GroupHealth, Health, ProbedNode, Problem, ProblemKind,
 };
 use flotilla_env::duration::format_time;
-use flotilla_proto::ctrl_v1::GroupState;
+use flotilla_proto::ctrl_v1::{GetSchedulerStatusResponse, GroupState};
 use flotilla_proto::format;
 use flotilla_proto::kv_v1::MoveProgress;
 
@@ -33,6 +33,7 @@ pub fn render(view: &ClusterView, health: &Health) -> String {
     text.extend(view.scheduler.as_ref().and_then(show::auto_join).map(|line| format!("{line}\n")));
     text.extend(view.scheduler.as_ref().and_then(show::balancing).map(|line| format!("{line}\n")));
     text += &format!("\n{}", shard_line(view, health));
+    text.extend(view.scheduler.as_ref().and_then(shard_balancing_line));
     text.extend(transaction_line(&health.groups));
     text.extend(view.backups.iter().map(backups::text));
     text.extend(view.registry.recoveries.iter().map(crate::recover::show::recovery_text));
@@ -61,19 +62,22 @@ fn problem_lines(problem: &Problem, now_ms: u64) -> String {
 }
 
 fn node_table(view: &ClusterView) -> String {
-    let mut nodes =
-        table(["node", "address", "state", "uptime", ">memory", ">disk", ">free", "scrubbed", "version"]);
+    let mut nodes = table([
+        "node", "address", "state", "uptime", ">cpu", ">memory", ">disk", ">free", "scrubbed", "version",
+    ]);
     for ProbedNode { node, address, status } in &view.nodes {
         let id = if *node == 0 { "?".to_owned() } else { node.to_string() };
         match status {
             Ok(status) => {
                 let uptime = duration::format(Duration::from_millis(status.uptime_ms));
+                let cpu = status.cpu_percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent}%"));
                 let memory = format_bytes(status.memory_bytes);
                 let disk = format_bytes(status.storage_bytes);
                 let state = node_state(view, *node, Contact::Reachable);
                 let version = status.version.clone();
                 let [free, scrubbed] = super::disks::cells(status.disk_status.as_ref());
-                nodes.add_row([id, address.clone(), state, uptime, memory, disk, free, scrubbed, version]);
+                let address = address.clone();
+                nodes.add_row([id, address, state, uptime, cpu, memory, disk, free, scrubbed, version]);
             }
             Err(_) => {
                 nodes.add_row([id, address.clone(), node_state(view, *node, Contact::Unreachable)]);
@@ -185,6 +189,12 @@ fn shard_line(view: &ClusterView, health: &Health) -> String {
     text + &format!("; config {}\n", config.num)
 }
 
+/// Says why the scheduler moves shards, or which moves it suggests to the operator.
+fn shard_balancing_line(scheduler: &GetSchedulerStatusResponse) -> Option<String> {
+    let label = if scheduler.shard_balancing_is_manual { "suggestion" } else { "balancing" };
+    Some(format!("{label}: {}\n", show::shard_balancing(scheduler)?))
+}
+
 /// Describes the prepared transactions, if there are any.
 fn transaction_line(groups: &[GroupHealth]) -> Option<String> {
     let oldest = groups.iter().filter_map(|group| group.oldest_intent).max_by_key(|intent| intent.age_ms)?;
@@ -252,7 +262,7 @@ fn active_moves_table(moving: &[ActiveMove]) -> String {
 #[cfg(test)]
 mod tests {
     use flotilla_proto::ctrl_v1::get_scheduler_status_response::Node;
-    use flotilla_proto::ctrl_v1::{GetSchedulerStatusResponse, GroupRecord, NodeRecord, Replica};
+    use flotilla_proto::ctrl_v1::{GroupRecord, NodeRecord, Replica};
 
     use super::*;
 
@@ -277,6 +287,22 @@ mod tests {
             line.starts_with("transactions: 6 prepared; the oldest has held locks in shard 2 for 9"),
             "{line}"
         );
+    }
+
+    #[test]
+    fn shard_moves_have_their_reason_and_a_suggestion_is_marked() {
+        for (shard_balancing_is_manual, line) in
+            [(false, "\nbalancing: why\n"), (true, "\nsuggestion: why\n")]
+        {
+            let shard_balancing = "why".to_owned();
+            let status = GetSchedulerStatusResponse {
+                shard_balancing,
+                shard_balancing_is_manual,
+                ..Default::default()
+            };
+            let view = ClusterView { scheduler: Some(status), ..ClusterView::default() };
+            assert!(render(&view, &Health::default()).contains(line));
+        }
     }
 
     #[test]

@@ -48,6 +48,11 @@ impl Process {
         if self.0.is_some() { None } else { crate::platform::resident_bytes() }
     }
 
+    /// Returns the CPU time of the real process in seconds. A simulated one has none, so that runs repeat.
+    pub fn cpu_seconds(self) -> Option<f64> {
+        if self.0.is_some() { None } else { crate::platform::cpu_seconds() }
+    }
+
     /// Spawns a task that belongs to this process.
     pub fn spawn<F>(self, future: F) -> JoinHandle<F::Output>
     where

@@ -22,7 +22,7 @@ use crate::kv::expiry::ExpiryPacer;
 use crate::kv::txn::Transactions;
 use crate::kv::watch::{Watches, end_lapsed_feeds};
 use crate::links::Links;
-use crate::load::{LoadTracker, report_loads};
+use crate::load::{CpuUsage, LoadTracker, report_loads};
 use crate::options::{NodeIdentity, NodeOptions};
 use crate::replica::comparison::Comparison;
 use crate::replica::group_client::GroupClient;
@@ -69,6 +69,8 @@ pub struct NodeContext {
     pub quota: Arc<NodeQuota>,
     /// The request rate of each shard.
     pub loads: LoadTracker,
+    /// The recent CPU use of the process.
+    pub cpu: CpuUsage,
     /// The shard moves into and out of this node.
     pub moves: ShardMoves,
     /// Paces the removal of expired keys.
@@ -122,6 +124,7 @@ impl NodeContext {
             controller: ControllerClient::new(env.clone(), topology.clone(), &options.controllers, cluster),
             peers: GroupClient::new(env.clone(), topology.clone(), cluster),
             moves: ShardMoves::new(topology.clone(), loads.clone(), move_limits),
+            cpu: CpuUsage::default(),
             expiry: ExpiryPacer::default(),
             transactions: Transactions::new(env.clone(), cluster),
             watches: Watches::new(&env.memory, env.failpoints.clone()),

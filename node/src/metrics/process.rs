@@ -12,7 +12,7 @@ pub fn encode(page: &mut Page<'_>) -> fmt::Result {
     page.counters(
         "process_cpu_seconds_total",
         "Total user and system CPU time spent in seconds.",
-        stats.cpu_seconds.map(|value| ([], value)),
+        platform::cpu_seconds().map(|value| ([], value)),
     )?;
     page.gauges(
         "process_resident_memory_bytes",

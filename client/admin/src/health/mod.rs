@@ -17,6 +17,7 @@ mod clocks;
 mod cutover;
 mod disks;
 mod groups;
+mod hot_shards;
 mod links;
 mod moves;
 mod nodes;
@@ -36,6 +37,7 @@ use flotilla_proto::format;
 pub use backups::{ActiveFreeze, schedule_problems};
 pub use clocks::ClockJump;
 pub use groups::{GroupHealth, ReplicaHealth};
+pub use hot_shards::HotShard;
 pub use moves::ActiveMove;
 pub use problem::{Problem, ProblemKind, Severity};
 pub use shards::ShardHealth;
@@ -57,6 +59,8 @@ pub struct Health {
     pub shards: Vec<ShardHealth>,
     /// The shard moves in progress, ordered by shard.
     pub moves: Vec<ActiveMove>,
+    /// The shards that each overload their group alone, the busiest first.
+    pub hot_shards: Vec<HotShard>,
     /// The freezes that each group's leader reports or, without one, its most recent replica.
     pub freezes: Vec<ActiveFreeze>,
     /// What `flotilla ctl reset-clock` would reset.
@@ -97,6 +101,7 @@ pub fn assess(view: &ClusterView) -> Health {
     let moves = moves::active(&groups);
     let freezes = backups::freezes(&groups);
     let clock_jumps = clocks::clock_jumps(view, &groups);
+    let hot_shards = hot_shards::find(view, &groups, &statuses);
     let (shards, mut problems) = shards::assess(view, &groups, &moves);
     problems.extend(controller_problem(view).into_iter().chain(recovery_problem(view)));
     let drainable = nodes::drainable(view, &groups);
@@ -110,6 +115,7 @@ pub fn assess(view: &ClusterView) -> Health {
     problems.extend(changes::problems(view, &groups, &statuses));
     problems.extend(moves::problems(view, &groups, &moves));
     problems.extend(transactions::problem(view, &groups, &statuses, &shards));
+    problems.extend(hot_shards.iter().map(hot_shards::problem));
     problems.extend(shares::problems(view));
     problems.extend(clocks::problems(view, &groups, &clock_jumps));
     problems.extend(backups::problems(view, &freezes));
@@ -124,7 +130,7 @@ pub fn assess(view: &ClusterView) -> Health {
         group.keys = group.keys.saturating_add(shard.keys);
         group.bytes = group.bytes.saturating_add(shard.bytes);
     }
-    Health { problems, groups, shards, moves, freezes, clock_jumps }
+    Health { problems, groups, shards, moves, hot_shards, freezes, clock_jumps }
 }
 
 fn controller_problem(view: &ClusterView) -> Option<Problem> {

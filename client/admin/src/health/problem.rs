@@ -125,6 +125,8 @@ kinds! {
     CertificateExpiring "certificate_expiring" Warning true;
     /// A user holds nearly all of its share of a resource. Other users are still served.
     ShareExhausted "share_exhausted" Warning true;
+    /// One shard has so much traffic that no move can relieve its group.
+    HotShard "hot_shard" Warning true;
     /// A node responds only through a relay.
     NodeRelayed "node_relayed" Warning true;
     /// The nodes run different versions.

@@ -711,6 +711,22 @@ fn user_near_its_share_is_named_once_and_the_cluster_stays_healthy() {
 }
 
 #[test]
+fn hot_shard_is_named_with_the_keys_of_its_leader_and_the_cluster_stays_healthy() {
+    let mut view = cluster(2);
+    let hot =
+        flotilla_proto::ctrl_v1::HotShard { shard: 1, gid: 2, milli_ops: 3_000_000, traffic_percent: 90 };
+    view.scheduler = Some(GetSchedulerStatusResponse { hot_shards: vec![hot], ..Default::default() });
+    let text = "shard 1 alone overloads group 2 with 90% of the cluster's traffic (3000 operations per";
+    assert!(expect(&view, &[(ProblemKind::HotShard, text)]).is_healthy());
+    for (id, shard, key, database) in [(1, 0, "cold", 0), (1, 1, "a", 0), (1, 1, "b", 3), (2, 1, "old", 0)] {
+        let key = flotilla_proto::kv_v1::BusyKey { shard, key: key.into(), database, percent: 40 };
+        node(&mut view, id).busy_keys.push(key);
+    }
+    let text = r#"keys: "a" (about 40%), "b" in database 3 (about 40%); if"#;
+    assert_eq!(expect(&view, &[(ProblemKind::HotShard, text)]).hot_shards[0].busy_keys.len(), 2);
+}
+
+#[test]
 fn group_that_has_just_been_torn_down_is_not_an_outage() {
     let mut view = cluster(2);
     view.config = Some(ShardConfig { num: 2, shards: vec![1], cluster_version: 1 });

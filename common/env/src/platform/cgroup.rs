@@ -1,5 +1,5 @@
-//! Finds out how much memory this process may use: the lowest limit of its cgroup and that cgroup's
-//! ancestors, or the host's memory if that is less.
+//! Finds out how much memory and CPU time this process may use: the lowest limit of its cgroup and that
+//! cgroup's ancestors, or the host's memory if that is less.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,34 +18,47 @@ pub fn detect(root: &Path) -> Option<MemoryLimit> {
         let kib: usize = line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse().ok()?;
         Some(MemoryLimit { bytes: kib.saturating_mul(1024), source: root.join("proc/meminfo") })
     });
-    let cgroups = ProcessCGroups::from_file(root.join("proc/self/cgroup")).ok();
-    let mounts = read("proc/self/mountinfo");
-    let mounts = mounts.lines().filter_map(|line| MountInfo::from_line(line).ok());
-    let files = mounts.filter_map(|mount| limit_files(root, &mount, cgroups.as_ref()?)).flatten();
+    // Above `memory.high` the kernel throttles the process.
+    let names = ["memory.max", "memory.high", "memory.limit_in_bytes", "memory.stat"];
+    let dirs = directories(root, "memory");
+    let files = dirs.iter().flat_map(|dir| names.map(|name| dir.join(name)));
     host.into_iter().chain(files.filter_map(read_limit)).min_by_key(|limit| limit.bytes)
 }
 
-/// Returns the files that may limit this process's memory in `mount`, or `None` if that is not a cgroup
-/// hierarchy with the memory controller.
-fn limit_files(root: &Path, mount: &MountInfo, cgroups: &ProcessCGroups) -> Option<Vec<PathBuf>> {
-    let mut cgroups = cgroups.0.iter();
-    let (own, names) = match mount.fs_type.as_str() {
-        "cgroup2" => {
-            // Version 2 lists no controllers. Above `memory.high` the kernel throttles the process.
-            let own = cgroups.find(|cgroup| cgroup.controllers.is_empty())?;
-            (own, &["memory.max", "memory.high"])
-        }
-        "cgroup" if mount.super_options.contains_key("memory") => {
-            let own = cgroups.find(|cgroup| cgroup.controllers.iter().any(|name| name == "memory"))?;
-            (own, &["memory.limit_in_bytes", "memory.stat"])
-        }
-        _ => return None,
+/// Returns this process's CPU quota in cores, or `None` if it has none.
+pub fn cpu_quota(root: &Path) -> Option<f64> {
+    let quota = |dir: &PathBuf| {
+        let read = |name| fs::read_to_string(dir.join(name)).ok();
+        let text = read("cpu.max")
+            .or_else(|| Some(format!("{} {}", read("cpu.cfs_quota_us")?, read("cpu.cfs_period_us")?)))?;
+        // No quota is `max` in version 2, and -1 in version 1.
+        let mut numbers = text.split_whitespace().map(|number| number.parse::<u64>().ok());
+        Some(numbers.next()?? as f64 / numbers.next()?? as f64)
     };
-    // A container often has only its own part of the hierarchy mounted.
-    let below_mount = Path::new(&own.pathname).strip_prefix(&mount.root).unwrap_or(Path::new(""));
-    let mount_point = root.join(mount.mount_point.strip_prefix("/").ok()?);
-    let dirs = below_mount.ancestors().map(|ancestor| mount_point.join(ancestor));
-    Some(dirs.flat_map(|dir| names.iter().map(move |name| dir.join(name))).collect())
+    directories(root, "cpu").iter().filter_map(quota).min_by(f64::total_cmp)
+}
+
+/// Returns the directories of this process's cgroup and of its ancestors, in the hierarchies that may have
+/// `controller`.
+fn directories(root: &Path, controller: &str) -> Vec<PathBuf> {
+    let Ok(cgroups) = ProcessCGroups::from_file(root.join("proc/self/cgroup")) else { return Vec::new() };
+    let in_mount = |mount: MountInfo| {
+        let mut cgroups = cgroups.0.iter();
+        let own = match mount.fs_type.as_str() {
+            // Version 2 lists no controllers.
+            "cgroup2" => cgroups.find(|cgroup| cgroup.controllers.is_empty())?,
+            "cgroup" if mount.super_options.contains_key(controller) => {
+                cgroups.find(|cgroup| cgroup.controllers.iter().any(|name| name == controller))?
+            }
+            _ => return None,
+        };
+        // A container often has only its own part of the hierarchy mounted.
+        let below_mount = Path::new(&own.pathname).strip_prefix(&mount.root).unwrap_or(Path::new(""));
+        let mount_point = root.join(mount.mount_point.strip_prefix("/").ok()?);
+        Some(below_mount.ancestors().map(|ancestor| mount_point.join(ancestor)).collect::<Vec<_>>())
+    };
+    let mounts = fs::read_to_string(root.join("proc/self/mountinfo")).unwrap_or_default();
+    mounts.lines().filter_map(|line| in_mount(MountInfo::from_line(line).ok()?)).flatten().collect()
 }
 
 /// Reads a limit. `max` means none. In version 1, `memory.stat` covers the ancestors that are not mounted.
@@ -62,8 +75,8 @@ mod tests {
     const GIB: usize = 1 << 30;
     const V2_MOUNT: &str = "30 25 0:26 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
 
-    /// Returns the limit on a host with 16 GiB and these cgroups, mounts and files in /sys/fs/cgroup.
-    fn memory_limit(cgroups: &str, mounts: &str, files: &[(&str, &str)]) -> usize {
+    /// Returns the root of a host with 16 GiB and these cgroups, mounts and files in /sys/fs/cgroup.
+    fn host(cgroups: &str, mounts: &str, files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().expect("a directory");
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);
@@ -74,7 +87,25 @@ mod tests {
         write("proc/self/cgroup", cgroups);
         write("proc/self/mountinfo", mounts);
         files.iter().for_each(|(path, text)| write(&format!("sys/fs/cgroup/{path}"), text));
-        detect(root.path()).expect("a limit").bytes
+        root
+    }
+
+    fn memory_limit(cgroups: &str, mounts: &str, files: &[(&str, &str)]) -> usize {
+        detect(host(cgroups, mounts, files).path()).expect("a limit").bytes
+    }
+
+    #[test]
+    fn cpu_quota_is_the_lowest_of_the_enclosing_cgroups_and_may_be_a_fraction() {
+        let v2 = |files| cpu_quota(host("0::/pod/app\n", V2_MOUNT, files).path());
+        assert_eq!(v2(&[("pod/app/cpu.max", "max 100000\n")]), None);
+        let nested = [("pod/app/cpu.max", "400000 100000\n"), ("pod/cpu.max", "150000 100000\n")];
+        assert_eq!(v2(&nested), Some(1.5));
+
+        let mount = "37 36 0:33 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu,cpuacct\n";
+        for (quota, expected) in [("-1\n", None), ("1250\n", Some(0.125))] {
+            let files = [("cpu/x/cpu.cfs_quota_us", quota), ("cpu/x/cpu.cfs_period_us", "10000\n")];
+            assert_eq!(cpu_quota(host("1:cpu,cpuacct:/x\n", mount, &files).path()), expected);
+        }
     }
 
     #[test]

@@ -25,6 +25,18 @@ pub fn memory_limit() -> Option<MemoryLimit> {
     cgroup::detect(Path::new("/"))
 }
 
+/// Returns the number of cores that this process may use, which is a fraction under a cgroup's quota.
+pub fn cpu_limit() -> Option<f64> {
+    // This is the number of CPUs in the affinity mask, or the quota rounded down if that is less.
+    let whole = std::thread::available_parallelism().ok()?.get() as f64;
+    Some(cgroup::cpu_quota(Path::new("/")).filter(|quota| *quota < whole + 1.0).unwrap_or(whole))
+}
+
+/// Returns the user and system CPU time of this process.
+pub fn cpu_seconds() -> Option<f64> {
+    own_stat().map(|stat| (stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64)
+}
+
 /// Returns the resident memory of this process, or `None` if the operating system does not report it.
 pub fn resident_bytes() -> Option<u64> {
     Some(StatM::from_file("/proc/self/statm").ok()?.resident * procfs::page_size())
@@ -48,7 +60,6 @@ pub fn process_stats() -> ProcessStats {
     let boot_time = procfs::boot_time_secs().ok();
     let seconds = |ticks: u64| ticks as f64 / procfs::ticks_per_second() as f64;
     ProcessStats {
-        cpu_seconds: stat.map(|stat| seconds(stat.utime + stat.stime)),
         virtual_bytes: stat.map(|stat| stat.vsize),
         threads: stat.map(|stat| stat.num_threads),
         start_time_seconds: stat.zip(boot_time).map(|(stat, boot)| boot as f64 + seconds(stat.starttime)),

@@ -32,8 +32,6 @@ pub struct MemoryLimit {
 /// cannot be read, for example because the process is out of file descriptors.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct ProcessStats {
-    /// The user and system CPU time.
-    pub cpu_seconds: Option<f64>,
     /// The size of the address space.
     pub virtual_bytes: Option<u64>,
     /// The number of threads.

@@ -20,6 +20,16 @@ pub fn memory_limit() -> Option<MemoryLimit> {
     None
 }
 
+/// Returns `None`, because the CPU limit is unknown.
+pub fn cpu_limit() -> Option<f64> {
+    None
+}
+
+/// Returns `None`, because the CPU time is unknown.
+pub fn cpu_seconds() -> Option<f64> {
+    None
+}
+
 /// Returns `None`, because the resident memory is unknown.
 pub fn resident_bytes() -> Option<u64> {
     None

@@ -111,7 +111,8 @@ fn fallbacks_report_what_they_cannot_do() {
     assert_eq!(portable::resident_bytes(), None);
     assert_eq!(portable::peak_resident_bytes(), None);
     assert_eq!(portable::anonymous_bytes(), None);
-    assert_eq!(portable::process_stats().cpu_seconds, None);
+    assert_eq!(portable::process_stats().threads, None);
+    assert_eq!((portable::cpu_seconds(), portable::cpu_limit()), (None, None));
     let file = tempfile::tempfile().unwrap();
     assert_eq!(portable::enable_direct_io(&file).unwrap_err().kind(), io::ErrorKind::Unsupported);
     assert_eq!(portable::abstract_socket_address(b"a").unwrap_err().kind(), io::ErrorKind::Unsupported);
@@ -125,6 +126,7 @@ fn linux_reports_the_resources_of_the_process() {
     assert!(resident_bytes() > Some(0));
     assert!(anonymous_bytes() > Some(0));
     assert!(memory_limit().is_some());
+    assert!(cpu_seconds().is_some() && cpu_limit() > Some(0.0));
 }
 
 mod interop {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use flotilla_node_data::NodeContext;
 use flotilla_node_data::replica::HostedReplica;
-use flotilla_proto::ctrl_v1::{NodeHeartbeat, node_heartbeat};
+use flotilla_proto::ctrl_v1::{NodeHeartbeat, NodeUsage, node_heartbeat};
 use flotilla_raft_store::{DiskPressure, Group, ReplicaId, StallCause};
-use flotilla_types::StateMachine;
+use flotilla_types::{StateMachine, cluster_version};
 use tokio::time::timeout_at;
 use tracing::debug;
 
@@ -63,8 +63,15 @@ impl HeartbeatSender {
             disk_low: self.context.store.space().pressure() != DiskPressure::None,
             stopped_gids: replicas.errors().keys().map(|gid| gid.get()).collect(),
             diverged_gids: replicas.diverged_gids(),
-            usage: None,
+            usage: self.usage(),
         }
+    }
+
+    /// Returns `None` while the controller's leader may run a release that would refuse the field.
+    fn usage(&self) -> Option<NodeUsage> {
+        let is_known = self.context.topology.current().config.cluster_version >= cluster_version::SECOND;
+        let cpu_percent = self.context.cpu.percent().unwrap_or(0);
+        is_known.then(|| NodeUsage { cpu_percent, ..NodeUsage::default() })
     }
 }
 

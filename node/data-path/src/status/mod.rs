@@ -24,6 +24,7 @@ impl NodeContext {
     pub fn full_status(&self, gid: Option<u64>) -> GetStatusResponse {
         GetStatusResponse {
             memory_bytes: flotilla_env::pausable_process::Process::current().resident_bytes().unwrap_or(0),
+            cpu_percent: self.cpu.percent(),
             budgets: crate::limits::by_name(&self.options.settings),
             storage_bytes: self.store.recent_directory_bytes(),
             shares: self.share_usages(),

@@ -4,9 +4,10 @@ use flotilla_proto::ctrl_v1::Registry;
 use flotilla_proto::kv_v1::GetStatusResponse;
 
 /// Hides the texts of errors, which may quote keys and paths. That there is an error stays visible. Also
-/// hides the names of users.
+/// hides the names of users and of busy keys.
 pub fn status(report: &mut GetStatusResponse) {
     report.shares.clear();
+    report.busy_keys.clear();
     let scrub = report.disk_status.as_mut().and_then(|disk| disk.scrub.as_mut());
     let replicas = report.replicas.iter_mut().flat_map(|replica| {
         replica.moves.iter_mut().map(|progress| &mut progress.last_error).chain([&mut replica.last_error])
@@ -34,18 +35,19 @@ pub fn url(url: &str) -> String {
 #[cfg(test)]
 mod tests {
     use flotilla_proto::ctrl_v1::{Recovery, RefillSource};
-    use flotilla_proto::kv_v1::{DiskStatus, MoveProgress, ReplicaStatus, ScrubStatus};
+    use flotilla_proto::kv_v1::{BusyKey, DiskStatus, MoveProgress, ReplicaStatus, ScrubStatus};
 
     use super::*;
 
     #[test]
-    fn errors_backup_locations_and_passwords_are_hidden() {
+    fn errors_keys_backup_locations_and_passwords_are_hidden() {
         let secret = || "secret".to_owned();
         let moves = vec![MoveProgress { last_error: secret(), ..Default::default() }];
         let failed = ReplicaStatus { last_error: secret(), moves, ..Default::default() };
         let scrub = Some(ScrubStatus { error: secret(), ..Default::default() });
         let mut report = GetStatusResponse {
             replicas: vec![failed, ReplicaStatus::default()],
+            busy_keys: vec![BusyKey { key: secret(), ..Default::default() }],
             disk_status: Some(DiskStatus { scrub, ..Default::default() }),
             ..Default::default()
         };

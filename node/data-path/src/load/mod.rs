@@ -1,5 +1,7 @@
 //! Measures the request rate of each shard that this node leads, and reports it to the controller's leader.
 
+mod cpu;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -14,6 +16,7 @@ use flotilla_types::limits::SHARDS_MAX;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
+pub use self::cpu::CpuUsage;
 use crate::NodeContext;
 use crate::replica::HostedReplica;
 
@@ -154,10 +157,11 @@ impl LoadTracker {
 
 /// Samples the counters and reports all groups that this node leads in one request. Runs until it stops.
 pub async fn report_loads(context: Arc<NodeContext>) {
-    let NodeContext { loads, replicas, controller, store, .. } = &*context;
+    let NodeContext { loads, cpu, replicas, controller, store, .. } = &*context;
     let mut last_sample = Instant::now();
     for tick in 1u32.. {
         sleep_until(store.aligned_deadline(SAMPLE_INTERVAL)).await;
+        cpu.sample();
         loads.sample(last_sample.elapsed());
         last_sample = Instant::now();
         if tick % SAMPLES_PER_REPORT == 0 {
