@@ -8,8 +8,8 @@ use flotilla_proto::ctrl_v1::{
     ConfigureRequest, Drain, DrainRequest, Finalize, FinalizeRequest, GetSchedulerStatusRequest,
     GetSchedulerStatusResponse, Join, JoinRequest, Leave, LeaveRequest, Lock, LockRequest, Move, MoveMany,
     MoveManyRequest, MoveRequest, NewGroup, PlanJoinRequest, PlanJoinResponse, PlanRebalanceRequest,
-    PlanRebalanceResponse, QueryRequest, Registry, RemoveNode, RemoveNodeRequest, Response, ShardConfig,
-    TransferLeaderRequest, Unlock, UnlockRequest,
+    PlanRebalanceResponse, QueryRequest, QueryResponse, Registry, RemoveNode, RemoveNodeRequest, Response,
+    ShardConfig, TransferLeaderRequest, Unlock, UnlockRequest,
 };
 use flotilla_proto::kv_v1::Consistency;
 use flotilla_proto::rpc::Unary;
@@ -64,6 +64,8 @@ pub struct ConfigQueryResult {
     pub latest: u64,
     /// The number of the oldest config that the controller retains.
     pub oldest: u64,
+    /// The shards that are [pinned](Admin::move_shard), in ascending order. Empty if a number was requested.
+    pub pinned_shards: Vec<u32>,
 }
 
 /// An acquired lock, returned by [`Admin::lock_migrations`].
@@ -151,7 +153,8 @@ impl Admin {
             .await
     }
 
-    /// Assigns `shard` to group `gid`.
+    /// Assigns `shard` to group `gid`. From cluster version 2, this also pins it: joins, leaves of other
+    /// groups and rebalancing do not move it until [`Admin::release_shard`].
     ///
     /// The call returns when the new config is committed. The data is then copied in the background, and the
     /// shard stays available except for a brief pause at handoff. If `gid` already owns the shard, the call
@@ -171,15 +174,26 @@ impl Admin {
     /// # }
     /// ```
     pub async fn move_shard(&self, shard: ShardId, gid: GroupId) -> Result<AdminResult, ClientError> {
-        let change = Move { shard: shard.get(), gid: gid.get() };
+        let change = Move { shard: shard.get(), gid: gid.get(), release: false };
         let description = format!("the move of shard {shard} to group {gid}");
+        self.change(description, MoveRequest { request_id: self.request_id(), r#move: Some(change) }).await
+    }
+
+    /// Lets the cluster move `shard` again after [`Admin::move_shard`]. It is safe to repeat.
+    ///
+    /// # Errors
+    /// [`ClientError::Admin`] if the shard does not exist. The call also fails before cluster version 2. See
+    /// the [common errors](Admin#common-errors).
+    pub async fn release_shard(&self, shard: ShardId) -> Result<AdminResult, ClientError> {
+        let change = Move { shard: shard.get(), gid: 0, release: true };
+        let description = format!("the release of shard {shard}");
         self.change(description, MoveRequest { request_id: self.request_id(), r#move: Some(change) }).await
     }
 
     /// Cancels the move of `shard` by assigning it back to the source group.
     ///
     /// If the source has not sealed (stopped serving) the shard yet, it keeps serving it. Otherwise the move
-    /// completes and the shard then moves back.
+    /// completes and the shard then moves back. It is pinned afterwards only if it was before the move.
     ///
     /// # Errors
     /// [`ClientError::Admin`] if the shard is not moving (which includes a move that has completed), if the
@@ -192,12 +206,12 @@ impl Admin {
     }
 
     /// Reassigns several shards atomically, in one config. `base` is the config number that `moves` were
-    /// planned against.
+    /// planned against. The shards are not pinned.
     ///
     /// # Errors
     /// [`ClientError::Admin`] if `base` is not the latest config, if `moves` is empty or names a shard twice,
-    /// or if [`Admin::move_shard`] would refuse one of the moves. See also the [common
-    /// errors](Admin#common-errors).
+    /// if it would move a pinned shard, or if [`Admin::move_shard`] would refuse one of the moves. See also
+    /// the [common errors](Admin#common-errors).
     pub async fn move_many(&self, base: u64, moves: Vec<Move>) -> Result<AdminResult, ClientError> {
         let description = format!("the move of {} shards", moves.len());
         let moves = Some(MoveMany { base, moves });
@@ -346,9 +360,8 @@ impl Admin {
     /// ```
     pub async fn query(&self, num: Option<u64>) -> Result<ConfigQueryResult, ClientError> {
         let request = QueryRequest { num, registry: num.is_none(), stale: false, known: None };
-        let response = self.send_query(request).await?;
-        let oldest = response.oldest;
-        Ok(ConfigQueryResult { config: response.config, latest: response.latest, oldest })
+        let QueryResponse { config, latest, oldest, pinned_shards, .. } = self.send_query(request).await?;
+        Ok(ConfigQueryResult { config, latest, oldest, pinned_shards })
     }
 
     /// Reads the current registry of nodes and groups from the controller's leader.
@@ -453,10 +466,7 @@ impl Admin {
         self.change(description, DrainRequest { request_id: self.request_id(), drain: Some(drain) }).await
     }
 
-    fn send_query(
-        &self,
-        request: QueryRequest,
-    ) -> BoxFuture<'_, Result<flotilla_proto::ctrl_v1::QueryResponse, ClientError>> {
+    fn send_query(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryResponse, ClientError>> {
         Box::pin(async move {
             let options = controller::call_options(Consistency::Linearizable, self.client.deadline());
             let response = call_with_retry(self.client.context(), &QueryCall { request }, options).await?;

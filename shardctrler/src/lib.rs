@@ -22,6 +22,8 @@
 //! - Config numbers increase by one, and a Move that changes no shard owner creates no config. From the first
 //!   Join on, the latest config assigns every shard to a `Live` group. A Join or a Leave balances the shard
 //!   counts with the fewest possible moves ([`rebalance()`]).
+//! - From cluster version 2, a Move pins its shard. Only another Move, a CancelMove, or the departure of its
+//!   group changes the owner of a pinned shard.
 //! - A member id is issued once, for one (group, node, disk), and is never reused. A node that registers with
 //!   a different disk keeps its replicas, but they get new member ids and join Raft as new members. If the
 //!   old disk returns before the membership change has finished, its member is reinstated. Afterwards it is
@@ -81,5 +83,5 @@ pub use flotilla_cloud_migration as migration;
 pub use flotilla_messages::ctrl as api;
 pub use options::Options;
 pub use rebalance::rebalance;
-pub use rows::{CachedResponse, Counters, LockRecord, RowKey};
+pub use rows::{CachedResponse, Counters, LockRecord, PinRecord, RowKey};
 pub use state_machine::{Action, Outcome, ShardCtrler};

@@ -16,41 +16,67 @@
 //! explicit moves, the next Join or Leave restores the balance and may move shards between existing groups,
 //! still as few as possible.
 //!
+//! A pinned shard stays where it is, unless it is an orphan, and counts towards its group's quota. A group
+//! with more pinned shards than `floor` keeps just those, and the other groups share the rest as above.
+//!
 //! The result is deterministic and independent of the order of the groups in the request. Ties go to the
-//! lower gid, a group loses its highest-numbered shards, and receiving groups are filled in gid order with
-//! shards in ascending order.
+//! lower gid, a group loses its highest-numbered unpinned shards, and receiving groups are filled in gid
+//! order with shards in ascending order.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The shards that a group owns.
+#[derive(Default)]
+struct Owned {
+    pinned: usize,
+    unpinned: Vec<usize>,
+}
+
 /// Returns each shard's owner after balancing over the `live` groups with the fewest possible moves.
 ///
 /// `shards` holds the current owners, indexed by shard. It is returned unchanged if `live` is empty.
-pub fn rebalance(shards: &[u64], live: &BTreeSet<u64>) -> Vec<u64> {
-    let mut owned: BTreeMap<u64, Vec<usize>> = live.iter().map(|gid| (*gid, Vec::new())).collect();
+pub fn rebalance(shards: &[u64], live: &BTreeSet<u64>, is_pinned: impl Fn(u32) -> bool) -> Vec<u64> {
+    let mut groups: BTreeMap<u64, Owned> = live.iter().map(|gid| (*gid, Owned::default())).collect();
     let mut unassigned = Vec::new();
-    for (shard, gid) in shards.iter().enumerate() {
-        owned.get_mut(gid).unwrap_or(&mut unassigned).push(shard);
+    for (shard, gid) in (0..).zip(shards) {
+        match groups.get_mut(gid) {
+            Some(owned) if is_pinned(shard) => owned.pinned += 1,
+            Some(owned) => owned.unpinned.push(shard as usize),
+            None => unassigned.push(shard as usize),
+        }
     }
-    let quotas = quotas(&owned, shards.len());
-    for (gid, owned) in &mut owned {
-        unassigned.extend(owned.drain(quotas[gid].min(owned.len())..));
+    let quotas = unpinned_quotas(&groups, shards.len());
+    for (gid, Owned { unpinned, .. }) in &mut groups {
+        unassigned.extend(unpinned.drain(quotas[gid].min(unpinned.len())..));
     }
     unassigned.sort_unstable();
     let mut next = shards.to_vec();
     let mut unassigned = unassigned.into_iter();
-    for (gid, owned) in &owned {
-        for shard in unassigned.by_ref().take(quotas[gid] - owned.len()) {
+    for (gid, owned) in &groups {
+        for shard in unassigned.by_ref().take(quotas[gid] - owned.unpinned.len()) {
             next[shard] = *gid;
         }
     }
     next
 }
 
-fn quotas(owned: &BTreeMap<u64, Vec<usize>>, shards: usize) -> BTreeMap<u64, usize> {
-    let floor = shards.checked_div(owned.len()).unwrap_or(0);
-    let larger = shards.checked_rem(owned.len()).unwrap_or(0);
-    let mut order: Vec<_> = owned.iter().map(|(gid, owned)| (Reverse(owned.len()), *gid)).collect();
-    order.sort_unstable();
-    order.iter().enumerate().map(|(rank, (_, gid))| (*gid, floor + usize::from(rank < larger))).collect()
+/// Returns how many shards each group gets besides its pinned ones.
+fn unpinned_quotas(groups: &BTreeMap<u64, Owned>, mut shards: usize) -> BTreeMap<u64, usize> {
+    let mut quotas = BTreeMap::new();
+    let mut sharing: Vec<(&u64, &Owned)> = groups.iter().collect();
+    sharing.sort_by_key(|(_, owned)| owned.pinned);
+    while let Some(&(gid, owned)) = sharing.last()
+        && owned.pinned > shards / sharing.len()
+    {
+        quotas.insert(*gid, 0);
+        shards -= owned.pinned;
+        sharing.pop();
+    }
+    sharing.sort_by_key(|(gid, owned)| (Reverse(owned.pinned + owned.unpinned.len()), **gid));
+    for (rank, (gid, owned)) in sharing.iter().enumerate() {
+        let quota = shards / sharing.len() + usize::from(rank < shards % sharing.len());
+        quotas.insert(**gid, quota - owned.pinned);
+    }
+    quotas
 }

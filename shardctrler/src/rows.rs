@@ -113,6 +113,12 @@ pub enum RowKey {
     /// * value: `AccessRules`
     /// * overwritten; emptied when the restore ends.
     StandbyAccess,
+    /// The pin of a shard, from cluster version 2.
+    ///
+    /// * bytes: `15`, shard (4)
+    /// * value: [`PinRecord`]
+    /// * overwritten; deleted when the shard is released or gets another owner.
+    Pin(u32),
     /// A recovery from a lost quorum.
     ///
     /// * bytes: `20`, id (8)
@@ -140,6 +146,7 @@ pub(crate) mod tag {
     pub(crate) const ACCESS: u8 = 15;
     pub(crate) const DUMP_ACCESS: u8 = 16;
     pub(crate) const STANDBY_ACCESS: u8 = 20;
+    pub(crate) const PIN: u8 = 21;
     pub(crate) const RECOVERY: u8 = 32;
     /// The exclusive upper bound of all tags.
     pub(crate) const END: u8 = 33;
@@ -173,6 +180,7 @@ impl RowKey {
             RowKey::Settings => (tag::SETTINGS, Vec::new()),
             RowKey::Access => (tag::ACCESS, Vec::new()),
             RowKey::StandbyAccess => (tag::STANDBY_ACCESS, Vec::new()),
+            RowKey::Pin(shard) => (tag::PIN, shard.to_be_bytes().to_vec()),
             RowKey::DumpAccess => (tag::DUMP_ACCESS, Vec::new()),
         };
         [vec![tag], rest].concat().into()
@@ -206,6 +214,7 @@ impl RowKey {
             tag::ACCESS => rest.is_empty().then_some(RowKey::Access),
             tag::STANDBY_ACCESS => rest.is_empty().then_some(RowKey::StandbyAccess),
             tag::DUMP_ACCESS => rest.is_empty().then_some(RowKey::DumpAccess),
+            tag::PIN => rest.try_into().ok().map(u32::from_be_bytes).map(RowKey::Pin),
             tag::RECOVERY => number().map(RowKey::Recovery),
             tag::NODE => number().map(RowKey::Node),
             tag::LOCK => rest.is_empty().then_some(RowKey::Lock),
@@ -278,6 +287,17 @@ pub struct LockRecord {
     pub expires_at_ms: u64,
 }
 
+/// The record that an operator has placed a shard.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct PinRecord {
+    /// The shard's owner in the latest config.
+    #[prost(uint64, tag = "1")]
+    pub gid: u64,
+    /// Whether the shard was also pinned to its previous owner. Cancelling the move restores that pin.
+    #[prost(bool, tag = "2")]
+    pub was_pinned_to_source: bool,
+}
+
 /// An entry of the response cache, which deduplicates retried requests.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct CachedResponse {
@@ -316,6 +336,7 @@ mod tests {
             Just(RowKey::Access),
             Just(RowKey::DumpAccess),
             Just(RowKey::StandbyAccess),
+            any::<u32>().prop_map(RowKey::Pin),
         ]
     }
 

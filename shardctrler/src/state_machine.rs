@@ -1,6 +1,6 @@
 //! The controller's in-memory state, its [`StateMachine`] implementation, and loading it from storage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotilla_cloud_migration::{Backups, Job, RestoreRecord};
@@ -17,7 +17,8 @@ use crate::api::{
     AccessRules, Command, GroupRecord, GroupState, NodeRecord, Query, QueryResult, Registry, Response,
 };
 use crate::options::Options;
-use crate::rows::{CachedResponse, Counters, LockRecord, RowKey, tag};
+use crate::rebalance::rebalance;
+use crate::rows::{CachedResponse, Counters, LockRecord, PinRecord, RowKey, tag};
 use crate::{apply, query};
 
 /// The shard controller's state machine, with an in-memory copy of the frequently used rows.
@@ -33,6 +34,8 @@ pub struct ShardCtrler {
     pub(crate) registry: Arc<Registry>,
     /// Older configs are read from storage.
     pub(crate) latest_config: Arc<ShardConfig>,
+    /// The pins by shard. They are not in the registry, because only the controller needs them.
+    pub(crate) pins: Arc<BTreeMap<u32, PinRecord>>,
     pub(crate) lock: Option<Arc<LockRecord>>,
     /// Maps a request id to the serial number of its cached response, which is read from storage.
     pub(crate) requests: Arc<BTreeMap<u64, u64>>,
@@ -68,8 +71,18 @@ impl ShardCtrler {
     }
 
     /// Returns whether an operator has moved the shard to its group, and has not released it since.
-    pub fn is_pinned(&self, _shard: u32) -> bool {
-        false
+    pub fn is_pinned(&self, shard: u32) -> bool {
+        self.pins.contains_key(&shard)
+    }
+
+    /// Returns the [pinned](Self::is_pinned) shards in ascending order.
+    pub fn pinned_shards(&self) -> impl Iterator<Item = u32> {
+        self.pins.keys().copied()
+    }
+
+    /// Returns each shard's owner after a Join or a Leave that results in the `live` groups.
+    pub fn rebalanced(&self, live: &BTreeSet<u64>) -> Vec<u64> {
+        rebalance(&self.latest_config.shards, live, |shard| self.is_pinned(shard))
     }
 
     /// Returns the successor of the latest config, with `shards` as its assignment.
@@ -196,6 +209,7 @@ impl StateMachine for ShardCtrler {
             counters,
             registry: Arc::new(registry),
             latest_config: Arc::new(latest),
+            pins: Arc::new(read_all(rows, tag::PIN, pin_entry)?),
             lock: read(rows, &RowKey::Lock)?.map(Arc::new),
             requests: Arc::new(read_all(rows, tag::REQUEST, request_entry)?),
             migrations: Arc::new(read_all(rows, tag::MIGRATION, |_, job: Job| Ok((job.id, job)))?),
@@ -246,6 +260,13 @@ fn read_all<T: Wire, C: FromIterator<I>, I>(
 ) -> Result<C, EngineError> {
     let decode = |(key, value): (Bytes, Bytes)| item(RowKey::decode(&key)?, decode_strict::<T>(value)?);
     rows.scan(&[tag], &prefix_end(&[tag])).map(|row| decode(row?)).collect()
+}
+
+fn pin_entry(key: RowKey, pin: PinRecord) -> Result<(u32, PinRecord), EngineError> {
+    match key {
+        RowKey::Pin(shard) => Ok((shard, pin)),
+        _ => Err(EngineError::corrupt("a row in the range of the pins has a key of another type")),
+    }
 }
 
 fn request_entry(key: RowKey, request: CachedResponse) -> Result<(u64, u64), EngineError> {

@@ -11,7 +11,7 @@ use crate::api::command::Bootstrap;
 use crate::api::{
     AccessRules, ClusterSettings, GroupRecord, NodeRecord, Recovery, Registry, RemovedDisk, Replica, Response,
 };
-use crate::rows::{CachedResponse, Counters, LockRecord, RowKey, tag};
+use crate::rows::{CachedResponse, Counters, LockRecord, PinRecord, RowKey, tag};
 use crate::state_machine::{ShardCtrler, read};
 
 /// The number of recoveries that the registry remembers. No real cluster comes near it.
@@ -74,6 +74,29 @@ impl<'s, 'r, 'v> CtrlerWriteBatch<'s, 'r, 'v> {
         self.compact_configs(self.counters.config + 1);
         self.state.counters.oldest_config = config.num;
         self.put_config(config);
+    }
+
+    /// Inserts or updates a shard's pin.
+    pub(crate) fn put_pin(&mut self, shard: u32, pin: PinRecord) {
+        self.put(&RowKey::Pin(shard), &pin);
+        Arc::make_mut(&mut self.state.pins).insert(shard, pin);
+    }
+
+    /// Deletes a shard's pin, if it has one.
+    pub(crate) fn remove_pin(&mut self, shard: u32) {
+        if Arc::make_mut(&mut self.state.pins).remove(&shard).is_some() {
+            self.rows.delete(RowKey::Pin(shard).encode());
+        }
+    }
+
+    /// Deletes the pins of the shards that the command has given to another group. This waits for the end of
+    /// the command, because a recovery first assigns a moving shard to the group that holds its data.
+    fn remove_outdated_pins(&mut self) {
+        let owners = &self.latest_config.shards;
+        let outdated = self.pins.iter().filter(|(shard, pin)| owners.get(**shard as usize) != Some(&pin.gid));
+        for shard in outdated.map(|(shard, _)| *shard).collect::<Vec<_>>() {
+            self.remove_pin(shard);
+        }
     }
 
     /// Replaces the whole registry except its revision and its next member id, which are counters.
@@ -238,8 +261,11 @@ impl<'s, 'r, 'v> CtrlerWriteBatch<'s, 'r, 'v> {
         Ok(())
     }
 
-    /// Writes the counters if the command changed them.
+    /// Makes the pins agree with a new config, and writes the counters if the command changed them.
     pub(crate) fn finish(mut self) {
+        if self.counters.config != self.initial_counters.config {
+            self.remove_outdated_pins();
+        }
         if self.state.counters != self.initial_counters {
             let counters = self.state.counters;
             self.put(&RowKey::Counters, &counters);

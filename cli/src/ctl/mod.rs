@@ -15,6 +15,7 @@ pub mod spec;
 use anyhow::Result;
 use clap::Subcommand;
 use flotilla_client::{Admin, Client, ConfigQueryResult};
+use flotilla_types::cluster_version::SECOND;
 use flotilla_types::{GroupId, NodeId, ShardId};
 use serde_json::json;
 
@@ -48,7 +49,7 @@ impl ForceArgs {
 /// The subcommands of `flotilla ctl`.
 #[derive(Subcommand, Debug)]
 pub enum CtlCommand {
-    /// Show a config: the owner of each shard and the nodes of each group
+    /// Show a config: the owner of each shard, the nodes of each group, and the pinned shards
     Query {
         /// Config number [default: the latest]
         num: Option<u64>,
@@ -65,17 +66,23 @@ pub enum CtlCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Move a shard to a group. A later join, leave or rebalance may move it again
+    /// Move a shard to a group and pin it there
+    #[command(after_help = "Joins, leaves and rebalancing do not move a pinned shard, until you release it \
+        or its group leaves. To pin a shard where it is, name its current group. Pins need cluster \
+        version 2.")]
     Move {
         /// Shard number, starting at 0
         shard: ShardId,
         /// Id of the target group
-        #[arg(required_unless_present = "cancel")]
+        #[arg(required_unless_present_any = ["cancel", "release"])]
         gid: Option<GroupId>,
         /// Cancel the shard's move in progress. If the source group has already stopped serving the shard,
         /// the move completes and the shard then moves back
         #[arg(long, conflicts_with = "gid")]
         cancel: bool,
+        /// Release the pinned shard, so that the cluster may move it again
+        #[arg(long, conflicts_with_all = ["gid", "cancel", "wait"])]
+        release: bool,
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -207,11 +214,11 @@ pub async fn run(global: &GlobalArgs, command: CtlCommand) -> Result<()> {
             settle::report_committed(global, committed.config, &gids, &wait).await
         }
         CtlCommand::Move { shard, gid: Some(gid), wait, .. } => {
-            let committed = client.admin().move_shard(shard, gid).await?;
-            settle::report_committed(global, committed.config, &[], &wait).await
+            move_shard(global, &client, shard, gid, &wait).await
         }
-        CtlCommand::Move { shard, gid: None, cancel, wait } => {
-            assert!(cancel, "clap requires GID or --cancel");
+        CtlCommand::Move { shard, release: true, .. } => release_shard(global, &client, shard).await,
+        CtlCommand::Move { shard, cancel, wait, .. } => {
+            assert!(cancel, "clap requires GID, --cancel or --release");
             let committed = client.admin().cancel_move(shard).await?;
             settle::report_committed(global, committed.config, &[], &wait).await
         }
@@ -239,8 +246,34 @@ pub async fn run(global: &GlobalArgs, command: CtlCommand) -> Result<()> {
     }
 }
 
+async fn move_shard(
+    global: &GlobalArgs,
+    client: &Client,
+    shard: ShardId,
+    gid: GroupId,
+    wait: &WaitArgs,
+) -> Result<()> {
+    let is_pinned = client.config().cluster_version >= SECOND;
+    let config = client.admin().move_shard(shard, gid).await?.config;
+    if is_pinned && !global.json {
+        output::line(format_args!(
+            "shard {shard} is pinned to group {gid}; to release it: flotilla ctl move {shard} --release"
+        ))?;
+    }
+    settle::report_with(global, config, &[], wait, json!({ "pinned": is_pinned })).await
+}
+
+async fn release_shard(global: &GlobalArgs, client: &Client, shard: ShardId) -> Result<()> {
+    let config = client.admin().release_shard(shard).await?.config;
+    if global.json {
+        output::json(&json!({ "config": config, "pinned": false }))
+    } else {
+        output::line(format_args!("shard {shard} is released, so the cluster may move it"))
+    }
+}
+
 async fn query(global: &GlobalArgs, client: &Client, num: Option<u64>) -> Result<()> {
-    let ConfigQueryResult { config, latest, oldest } = client.admin().query(num).await?;
+    let ConfigQueryResult { config, latest, oldest, pinned_shards } = client.admin().query(num).await?;
     let config = config.ok_or_else(|| {
         let description = num.map_or_else(|| "the config".to_owned(), |num| format!("config {num}"));
         exit::failure(format!(
@@ -249,9 +282,12 @@ async fn query(global: &GlobalArgs, client: &Client, num: Option<u64>) -> Result
     })?;
     let registry = client.admin().registry().await?;
     if global.json {
-        output::json(&show::config_json(&config, &registry))
+        let mut report = show::config_json(&config, &registry);
+        // The controller does not keep the pins of earlier configs.
+        report["pinned"] = json!(num.is_none().then_some(pinned_shards));
+        output::json(&report)
     } else {
-        output::raw(&[show::config_text(&config, &registry).as_bytes()])
+        output::raw(&[show::config_text(&config, &registry, &pinned_shards).as_bytes()])
     }
 }
 

@@ -41,7 +41,10 @@ pub async fn run(global: &GlobalArgs, client: &Client, args: RebalanceArgs) -> R
     let mut base = plan.config;
     let mut moved = 0;
     for batch in plan.moves.chunks(usize::try_from(batch_size)?) {
-        let moves = batch.iter().map(|planned| Move { shard: planned.shard, gid: planned.to }).collect();
+        let moves = batch
+            .iter()
+            .map(|planned| Move { shard: planned.shard, gid: planned.to, release: false })
+            .collect();
         let committed = client.admin().move_many(base, moves).await.map_err(|error| {
             let remaining = plan.moves.len() - moved;
             let total = plan.moves.len();

@@ -8,7 +8,7 @@ use anyhow::Result;
 use flotilla_admin::health::{ActiveMove, assess};
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, NewGroup};
 use flotilla_proto::format;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::GlobalArgs;
 use crate::progress::{DIAGNOSIS_DELAY, Progress};
@@ -35,12 +35,24 @@ pub async fn report_committed(
     leaving: &[u64],
     wait: &WaitArgs,
 ) -> Result<()> {
+    report_with(global, config, leaving, wait, json!({})).await
+}
+
+/// Like [`report_committed`], and adds the fields of the object `details` to the JSON output.
+pub async fn report_with(
+    global: &GlobalArgs,
+    config: u64,
+    leaving: &[u64],
+    wait: &WaitArgs,
+    mut details: Value,
+) -> Result<()> {
+    details["config"] = config.into();
     if wait.wait {
         wait_until_settled(global, config, leaving, wait.wait_timeout).await?;
+        details["settled"] = true.into();
     }
     match (global.json, wait.wait) {
-        (true, false) => output::json(&json!({ "config": config })),
-        (true, true) => output::json(&json!({ "config": config, "settled": true })),
+        (true, _) => output::json(&details),
         (false, false) => output::line(format_args!("config {config} is committed")),
         (false, true) => output::line(format_args!("config {config} is committed and settled")),
     }
@@ -58,15 +70,9 @@ pub async fn report_joined(
             let nodes = flotilla_proto::format::nodes(nodes.iter().copied());
             output::line(format_args!("created group {gid} on {nodes}"))?;
         }
-        return report_committed(global, config, &[], wait).await;
     }
     let groups: BTreeMap<u64, &[u64]> = groups.iter().map(|group| (group.gid, &group.nodes[..])).collect();
-    let mut report = json!({ "config": config, "groups": groups });
-    if wait.wait {
-        wait_until_settled(global, config, &[], wait.wait_timeout).await?;
-        report["settled"] = true.into();
-    }
-    output::json(&report)
+    report_with(global, config, &[], wait, json!({ "groups": groups })).await
 }
 
 /// Waits, showing progress, until every group has settled `config` and the groups in `leaving` are torn down.

@@ -34,8 +34,8 @@ pub fn config_json(config: &ShardConfig, registry: &Registry) -> Value {
     json!({ "num": config.num, "shards": config.shards, "groups": group_nodes(config, registry) })
 }
 
-/// Formats `config` as a table of groups with their nodes and shards.
-pub fn config_text(config: &ShardConfig, registry: &Registry) -> String {
+/// Formats `config` as a table of groups with their nodes and shards, followed by the `pinned` shards.
+pub fn config_text(config: &ShardConfig, registry: &Registry, pinned: &[u32]) -> String {
     let mut rows = table([">group", "nodes", ">shards", "shard ids"]);
     let shards_of = |gid: u64| -> Vec<u32> {
         let owned = config.owners().filter(|(_, owner)| owner.get() == gid);
@@ -54,7 +54,11 @@ pub fn config_text(config: &ShardConfig, registry: &Registry) -> String {
             format_ranges(&unassigned),
         ]);
     }
-    format!("config {}\n\n{}", config.num, table::render(&rows))
+    let pins = match pinned {
+        [] => String::new(),
+        _ => format!("\npinned shards: {}\n", format_ranges(pinned)),
+    };
+    format!("config {}\n\n{}{pins}", config.num, table::render(&rows))
 }
 
 fn join_ids(numbers: &[u64]) -> String {

@@ -145,6 +145,7 @@ fn usage_error_exits_with_2() {
         &["put", "key", "-", "--if-value", "-"],
         &["put", "key", "new", "--if-value", "old", "--if-absent"],
         &["ctl", "move", "1", "2", "--cancel"],
+        &["ctl", "move", "1", "2", "--release"],
         &["ctl", "drain", "1", "--cancel", "--wait"],
         &["ctl", "join"],
         &["ctl", "join", "3=one"],

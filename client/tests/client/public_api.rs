@@ -50,7 +50,8 @@ async fn api_is_usable_without_other_crates() -> Result<(), ClientError> {
     admin.move_shard(ShardId(0), GroupId(2)).await?;
     let config: &ShardConfig = &client.config();
     let registry: Registry = admin.registry().await?;
-    admin.move_many(config.num, vec![Move { shard: 0, gid: registry.groups[0].gid }]).await?;
+    admin.release_shard(ShardId(0)).await?;
+    admin.move_many(config.num, vec![Move { shard: 0, gid: registry.groups[0].gid, release: false }]).await?;
 
     node.on_command(|_, _| Behavior::Reply(refuse(Code::ReadOnly, 1)));
     let error = client.put("k", "v").await.unwrap_err();

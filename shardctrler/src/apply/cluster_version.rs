@@ -6,7 +6,7 @@ use flotilla_cloud_migration::RestoreRecord;
 use flotilla_cloud_migration::command::Kind as JobKind;
 use flotilla_cloud_migration::restore::StandbyStep;
 use flotilla_types::ShardConfig;
-use flotilla_types::cluster_version::FIRST;
+use flotilla_types::cluster_version::{FIRST, SECOND};
 
 use crate::api::Code;
 use crate::api::access::Change;
@@ -88,11 +88,13 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
         Kind::Migration(command) => command.kind.as_ref().map_or(FIRST, migration_version),
         Kind::Recover(command) => command.step.as_ref().map_or(FIRST, recovery_version),
         Kind::Access(command) => command.change.as_ref().map_or(FIRST, access_version),
+        Kind::Move(request) if request.release => SECOND,
+        Kind::MoveMany(request) if request.moves.iter().any(|it| it.release) => SECOND,
         Kind::Bootstrap(_)
+        | Kind::Move(_)
         | Kind::Register(_)
         | Kind::Join(_)
         | Kind::Leave(_)
-        | Kind::Move(_)
         | Kind::Report(_)
         | Kind::Lock(_)
         | Kind::Unlock(_)

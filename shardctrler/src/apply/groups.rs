@@ -10,7 +10,6 @@ use crate::apply::migrations::check_not_paused;
 use crate::apply::moves::check_config_capacity;
 use crate::gc;
 use crate::growth;
-use crate::rebalance::rebalance;
 use crate::redundancy;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
@@ -208,7 +207,7 @@ fn create_group(batch: &mut CtrlerWriteBatch<'_, '_, '_>, group: &NewGroup, inca
 
 fn rebalance_shards(batch: &mut CtrlerWriteBatch<'_, '_, '_>) {
     let live = batch.live_groups().map(|group| group.gid).collect();
-    let shards = rebalance(&batch.latest_config.shards, &live);
+    let shards = batch.rebalanced(&live);
     batch.put_config(batch.next_config(shards));
     gc::run(batch);
 }

@@ -1,8 +1,9 @@
-//! The Move, MoveMany and CancelMove commands. A moved shard stays with its new owner until a Join, a Leave
-//! or the load balancer reassigns it.
+//! The Move, MoveMany and CancelMove commands. Move is the operator's command and pins the shard. MoveMany
+//! is the load balancer's, and respects the pins.
 
 use std::collections::BTreeSet;
 
+use flotilla_types::cluster_version::SECOND;
 use flotilla_types::{EngineError, ShardConfig};
 
 use crate::api::GroupRecord;
@@ -11,14 +12,26 @@ use crate::apply::groups::{check_live, describe_slowest_group};
 use crate::apply::migrations::check_not_paused;
 use crate::gc;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
-use crate::rows::RowKey;
+use crate::rows::{PinRecord, RowKey};
 use crate::state_machine::{ShardCtrler, read};
 use crate::write_batch::CtrlerWriteBatch;
 
-/// Assigns one shard to a group. Creates no config if the group already owns the shard.
+/// Assigns one shard to a group and pins it, or releases it. Creates no config unless the owner changes.
 pub(crate) fn move_shard(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Move) -> CommandResult {
+    let Move { shard, gid, release } = *request;
+    if release {
+        check_shard(batch, shard)?;
+        ensure(gid == 0, || format!("gid: a release moves no shard, so specify 0 instead of {gid}"))?;
+        batch.remove_pin(shard);
+        return Ok(CommandOutput::default());
+    }
     check_move(batch, request)?;
-    assign_shards(batch, std::slice::from_ref(request))
+    let output = assign_shards(batch, std::slice::from_ref(request))?;
+    let old_pin = batch.pins.get(&shard).copied();
+    if batch.latest_config.cluster_version >= SECOND && old_pin.is_none_or(|pin| pin.gid != gid) {
+        batch.put_pin(shard, PinRecord { gid, was_pinned_to_source: old_pin.is_some() });
+    }
+    Ok(output)
 }
 
 /// Assigns several shards atomically in one config, provided that `request.base` is still the latest config.
@@ -29,7 +42,9 @@ pub(crate) fn move_many(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Move
         ensure(seen.insert(shard_move.shard), || {
             format!("moves: shard {} is listed twice", shard_move.shard)
         })?;
+        ensure(!shard_move.release, || "moves: MoveMany cannot release a shard; use Move".to_owned())?;
         check_move(batch, shard_move)?;
+        check_not_pinned_elsewhere(batch, shard_move)?;
     }
     let latest = batch.counters.config;
     if request.base != latest {
@@ -46,6 +61,16 @@ fn check_move(state: &ShardCtrler, request: &Move) -> Result<(), Refusal> {
     check_live(state, request.gid)
 }
 
+fn check_not_pinned_elsewhere(state: &ShardCtrler, request: &Move) -> Result<(), Refusal> {
+    let shard = request.shard;
+    let Some(pin) = state.pins.get(&shard).filter(|pin| pin.gid != request.gid) else { return Ok(()) };
+    Err(Refusal::refused(format!(
+        "moves: shard {shard} is pinned to group {}; plan again, or release it: flotilla ctl move {shard} \
+         --release",
+        pin.gid
+    )))
+}
+
 fn check_shard(state: &ShardCtrler, shard: u32) -> Result<u64, Refusal> {
     let owner = state.latest_config.shards.get(shard as usize).copied();
     owner.ok_or_else(|| {
@@ -57,7 +82,7 @@ fn check_shard(state: &ShardCtrler, shard: u32) -> Result<u64, Refusal> {
 /// Creates a config with `moves` applied, unless no shard owner would change.
 fn assign_shards(batch: &mut CtrlerWriteBatch<'_, '_, '_>, moves: &[Move]) -> CommandResult {
     let mut shards = batch.latest_config.shards.clone();
-    for Move { shard, gid } in moves {
+    for Move { shard, gid, .. } in moves {
         shards[*shard as usize] = *gid;
     }
     if shards == batch.latest_config.shards {
@@ -74,7 +99,7 @@ fn assign_shards(batch: &mut CtrlerWriteBatch<'_, '_, '_>, moves: &[Move]) -> Co
 ///
 /// The order of entries in the source group's log decides the effect. If the source has not sealed (stopped
 /// serving) the shard yet, it keeps serving it as if the move had never started. Otherwise the move
-/// completes, and the shard then moves back.
+/// completes, and the shard then moves back. It is pinned to the source only if it was before the move.
 pub(crate) fn cancel(
     batch: &mut CtrlerWriteBatch<'_, '_, '_>,
     request: &CancelMove,
@@ -145,7 +170,11 @@ fn roll_back_move(
         ),
         ..refusal
     })?;
-    assign_shards(batch, &[Move { shard, gid: from }])
+    let output = assign_shards(batch, &[Move { shard, gid: from, release: false }])?;
+    if batch.pins.get(&shard).is_some_and(|pin| pin.was_pinned_to_source) {
+        batch.put_pin(shard, PinRecord { gid: from, was_pinned_to_source: false });
+    }
+    Ok(output)
 }
 
 fn not_moving(shard: u32) -> Refusal {

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use flotilla_shardctrler::api::command::{Bootstrap, Command, Kind, Register};
 use flotilla_shardctrler::api::{GroupState, Registry, Replica};
 use flotilla_shardctrler::{Code, ConfigLookup, Options, Query, QueryResult, Response, ShardCtrler};
+use flotilla_types::cluster_version::{FIRST, SECOND};
 use flotilla_types::{ConfigNum, Engine, IndexedWriteBatch, MemEngine, ShardConfig, StateMachine, Wire};
 
 use crate::recording::Recording;
@@ -30,6 +31,8 @@ pub struct TestCtrler {
     configs: BTreeMap<u64, ShardConfig>,
     /// Every member id ever seen, with (gid, incarnation, node, disk).
     members: BTreeMap<u64, (u64, u64, u64, u64)>,
+    /// The pinned shards that were also pinned before their latest move.
+    pinned_before_move: BTreeSet<u32>,
 }
 
 impl TestCtrler {
@@ -39,15 +42,33 @@ impl TestCtrler {
         let state_machine =
             ShardCtrler::open(&options, &engine.view()).expect("the in-memory engine does not fail");
         let recording = Recording::start("shardctrler", &options);
-        Self { state_machine, engine, options, recording, configs: BTreeMap::new(), members: BTreeMap::new() }
+        Self {
+            state_machine,
+            engine,
+            options,
+            recording,
+            configs: BTreeMap::new(),
+            members: BTreeMap::new(),
+            pinned_before_move: BTreeSet::new(),
+        }
     }
 
     /// Returns a bootstrapped controller with registered nodes `1..=nodes`. Node 1 hosts its only replica.
     pub fn bootstrapped(options: Options, shards: u32, nodes: u64) -> Self {
+        Self::bootstrapped_at(FIRST, options, shards, nodes)
+    }
+
+    /// Like [`Self::bootstrapped`], with the cluster version `version` instead of the first.
+    pub fn bootstrapped_at(version: u32, options: Options, shards: u32, nodes: u64) -> Self {
         let mut ctrler = Self::new(options);
-        assert_eq!(ctrler.apply(bootstrap(shards, 1)).code(), Code::Ok);
-        for node in 1..=nodes {
-            assert_eq!(ctrler.apply(register(node, 100 + node)).code(), Code::Ok);
+        let registrations = (1..=nodes).map(|node| register(node, 100 + node));
+        for mut kind in std::iter::once(bootstrap(shards, 1)).chain(registrations) {
+            if let Kind::Bootstrap(Bootstrap { cluster_version: field, .. })
+            | Kind::Register(Register { cluster_version_max: field, .. }) = &mut kind
+            {
+                *field = version;
+            }
+            assert_eq!(ctrler.apply(kind).code(), Code::Ok);
         }
         ctrler
     }
@@ -66,6 +87,8 @@ impl TestCtrler {
             assert_eq!(self.digest(), digest, "a refused command changed the stored rows: {command:?}");
         }
         self.check_step(&before, &command);
+        let has_effect = response.code() == Code::Ok && !before.has_cached_response(command.request_id);
+        self.check_pins(&before, command.kind.as_ref().filter(|_| has_effect));
         let reopened =
             ShardCtrler::open(&self.options, &self.engine.view()).expect("the stored rows are valid");
         assert_eq!(reopened, self.state_machine, "stored and in-memory state differ after {command:?}");
@@ -133,11 +156,45 @@ impl TestCtrler {
         self.check_owners();
         let balancing = matches!(command.kind, Some(Kind::Join(_) | Kind::AutoJoin(_) | Kind::Leave(_)));
         if balancing && new.num > old.num {
-            assert_balanced(&new.shards, &self.live_groups());
+            assert_balanced(&new.shards, &self.live_groups(), |shard| self.state_machine.is_pinned(shard));
         }
         self.check_members();
         self.check_history();
         check_migrations(before, &self.state_machine, is_forced_forget(command));
+    }
+
+    /// Compares the pins with a model, and checks that only the operator has moved a pinned shard. `applied`
+    /// is the command, unless it was refused or repeated.
+    fn check_pins(&mut self, before: &ShardCtrler, applied: Option<&Kind>) {
+        let old = before.latest_config();
+        let new = self.state_machine.latest_config();
+        let has_moved = |shard: u32| old.shards[shard as usize] != new.shards[shard as usize];
+        let live = self.live_groups();
+        let mut expected: BTreeSet<u32> = before.pinned_shards().collect();
+        expected.retain(|shard| live.contains(&old.shards[*shard as usize]));
+        let moved_by_operator = match applied {
+            Some(Kind::Move(request)) if request.release => {
+                expected.remove(&request.shard);
+                None
+            }
+            Some(Kind::Move(request)) if old.cluster_version >= SECOND => {
+                if !expected.insert(request.shard) && has_moved(request.shard) {
+                    self.pinned_before_move.insert(request.shard);
+                }
+                Some(request.shard)
+            }
+            Some(Kind::CancelMove(request)) => {
+                if !self.pinned_before_move.remove(&request.shard) {
+                    expected.remove(&request.shard);
+                }
+                Some(request.shard)
+            }
+            _ => None,
+        };
+        self.pinned_before_move.retain(|shard| expected.contains(shard));
+        let moved = expected.iter().find(|shard| has_moved(**shard) && Some(**shard) != moved_by_operator);
+        assert_eq!(moved, None, "a pinned shard was moved by {applied:?}");
+        assert_eq!(self.state_machine.pinned_shards().collect::<BTreeSet<_>>(), expected, "{applied:?}");
     }
 
     fn check_owners(&self) {
@@ -233,12 +290,13 @@ pub fn shard_counts(shards: &[u64], live: &BTreeSet<u64>) -> BTreeMap<u64, usize
     live.iter().map(|gid| (*gid, shards.iter().filter(|owner| *owner == gid).count())).collect()
 }
 
-/// Panics unless `Live` groups own all shards and their shard counts differ by at most one.
-pub fn assert_balanced(shards: &[u64], live: &BTreeSet<u64>) {
+/// Panics unless `Live` groups own all shards and no group with an unpinned shard has two more than another.
+pub fn assert_balanced(shards: &[u64], live: &BTreeSet<u64>, is_pinned: impl Fn(u32) -> bool) {
     let counts = shard_counts(shards, live);
-    let floor = shards.len() / live.len();
-    assert!(counts.values().all(|count| *count == floor || *count == floor + 1), "unbalanced: {counts:?}");
     assert_eq!(counts.values().sum::<usize>(), shards.len(), "a shard has no live owner");
+    let limit = counts.values().min().map_or(0, |fewest| fewest + 1);
+    let is_placed_well = |(shard, gid): (u32, &u64)| is_pinned(shard) || counts[gid] <= limit;
+    assert!((0..).zip(shards).all(is_placed_well), "unbalanced: {counts:?}");
 }
 
 /// Returns the command that creates a cluster with controller replicas on nodes `1..=controllers`.

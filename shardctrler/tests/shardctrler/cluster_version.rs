@@ -3,8 +3,11 @@
 use flotilla_cloud_migration::command::{Create, Kind as JobKind, RestoreAction};
 use flotilla_cloud_migration::restore::{StandbyAction, StandbyStep};
 use flotilla_cloud_migration::{JobTarget, Standby, StandbyBase};
-use flotilla_shardctrler::api::command::{Command, Finalize, Join, Kind, NewGroup, Register, Report};
+use flotilla_shardctrler::api::command::{
+    Command, Finalize, Join, Kind, Move, MoveMany, NewGroup, Register, Report,
+};
 use flotilla_shardctrler::api::recovery::{Assign, Begin, Recover, Step};
+use flotilla_shardctrler::api::{RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::{CachedResponse, Code, Options, RECOVERY_STEP, RowKey, ShardCtrler};
 use flotilla_types::{Engine, IndexedWriteBatch, Reader, StateMachine, Wire, WriteBatch};
 
@@ -124,6 +127,42 @@ fn recovery_keeps_the_version_whether_the_controller_or_the_groups_have_lost_it(
         let kind = Kind::Recover(Recover { step: Some(Step::Assign(assign)) });
         assert_eq!(cluster.apply_unchecked(command(kind)).code(), Code::Ok);
         assert_eq!(cluster.0.state_machine.cluster_version(), 2);
+    }
+}
+
+#[test]
+fn pins_wait_for_the_second_version() {
+    let mut cluster = upgraded();
+    let pin = Move { shard: 0, gid: 1, release: false };
+    run(&mut cluster, [(Kind::Move(pin), Code::Ok), (finalize(2), Code::Ok)]);
+    assert!(!cluster.0.state_machine.is_pinned(0));
+    let release = Move { shard: 0, gid: 0, release: true };
+    let many = Kind::MoveMany(MoveMany { base: 2, moves: vec![Move { gid: 1, ..release }] });
+    let versions = [Kind::Move(pin), Kind::Move(release), many.clone()]
+        .map(|kind| ShardCtrler::required_version(&command(kind)));
+    assert_eq!(versions, [1, 2, 2]);
+    run(&mut cluster, [(many, Code::Invalid), (Kind::Move(Move { gid: 1, ..release }), Code::Invalid)]);
+}
+
+#[test]
+fn recovery_keeps_the_pin_of_a_moving_shard_unless_its_target_is_abandoned() {
+    for is_abandoned in [false, true] {
+        let mut cluster = upgraded();
+        let join = Kind::Join(Join { groups: vec![NewGroup { gid: 2, nodes: vec![1] }] });
+        let pin = Kind::Move(Move { shard: 0, gid: 2, release: false });
+        run(&mut cluster, [(finalize(2), Code::Ok), (join, Code::Ok), (pin, Code::Ok)]);
+        let action = RecoveryAction::Abandon.into();
+        let target = RecoveredGroup { gid: 2, incarnation: 3, action, ..RecoveredGroup::default() };
+        let groups = Vec::from_iter(is_abandoned.then_some(target));
+        let recovery = Some(Recovery { id: RECOVERY_STEP, groups, ..Recovery::default() });
+        let revision = cluster.0.state_machine.registry().revision;
+        let begin = Step::Begin(Box::new(Begin { recovery, revision, ..Begin::default() }));
+        let assign = Step::Assign(Assign { recovery: RECOVERY_STEP, holders: vec![1], ..Assign::default() });
+        for step in [begin, assign] {
+            let kind = Kind::Recover(Recover { step: Some(step) });
+            assert_eq!(cluster.apply_unchecked(command(kind)).code(), Code::Ok);
+        }
+        assert_eq!(cluster.0.state_machine.is_pinned(0), !is_abandoned);
     }
 }
 

@@ -2,12 +2,13 @@
 //! violates the testkit's invariants.
 
 use flotilla_shardctrler::api::command::{
-    Bootstrap, ChangeReplicas, Command, Drain, FinishReplicaChange, Join, Kind, Leave, Lock, Move, NewGroup,
-    Register, RemoveNode, Report, Unlock,
+    Bootstrap, CancelMove, ChangeReplicas, Command, Drain, FinishReplicaChange, Join, Kind, Leave, Lock,
+    Move, MoveMany, NewGroup, Register, RemoveNode, Report, Unlock,
 };
 use flotilla_shardctrler::api::{GroupState, Replica};
 use flotilla_shardctrler::{Code, Options, Query, QueryResult, RowKey};
 use flotilla_shardctrler_testkit::{CLUSTER, TestCtrler, bootstrap};
+use flotilla_types::cluster_version::{FIRST, SECOND};
 use flotilla_types::{Bytes, Engine, Wire, WriteBatch};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -17,7 +18,7 @@ use proptest::test_runner::TestRunner;
 /// Returns limits that are small enough for short command sequences to reach.
 fn small_options() -> Options {
     Options {
-        cluster_version_max: 1,
+        cluster_version_max: SECOND,
         retained_configs_min: 3,
         retained_configs_max: 8,
         cached_responses_max: 4,
@@ -41,7 +42,7 @@ fn register() -> impl Strategy<Value = Kind> {
             address,
             peer_address,
             zone,
-            cluster_version_max: 1,
+            cluster_version_max: SECOND,
             ..Register::default()
         })
     })
@@ -254,7 +255,8 @@ fn kind() -> impl Strategy<Value = Kind> {
         2 => join(),
         4 => valid_join(),
         3 => vec(0u64..9, 0..3).prop_map(|gids| Kind::Leave(Leave { gids })),
-        3 => (0u32..12, 0u64..9).prop_map(|(shard, gid)| Kind::Move(Move { shard, gid })),
+        3 => (0u32..12, 0u64..9).prop_map(|(shard, gid)| Kind::Move(Move { shard, gid, release: false })),
+        1 => (0u32..12, 0u64..2).prop_map(|(shard, gid)| Kind::Move(Move { shard, gid, release: true })),
         4 => report(),
         6 => migration(),
         2 => replicas(),
@@ -300,9 +302,11 @@ proptest! {
 
     #[test]
     fn random_commands_preserve_invariants(
-        shards in 1u32..12, steps in vec((command(), prop::bool::weighted(0.05)), 1..60),
+        version in FIRST..=SECOND,
+        shards in 1u32..12,
+        steps in vec((command(), prop::bool::weighted(0.05)), 1..60),
     ) {
-        let mut ctrler = TestCtrler::bootstrapped(small_options(), shards, 3);
+        let mut ctrler = TestCtrler::bootstrapped_at(version, small_options(), shards, 3);
         for (command, settle) in steps {
             let response = ctrler.apply_command(command.clone());
             if command.request_id != 0 {
@@ -326,11 +330,32 @@ proptest! {
         }
     }
 
+    /// Runs the commands that assign shards, on few enough shards and groups that they meet pins.
+    #[test]
+    fn random_assignments_respect_pins(steps in vec((0..9, 0u32..4, 1u64..4), 1..60)) {
+        let mut ctrler = TestCtrler::bootstrapped_at(SECOND, Options::default(), 4, 1);
+        for (choice, shard, gid) in steps {
+            let request = Move { shard, gid, release: false };
+            let base = ctrler.state_machine.latest_config().num;
+            ctrler.apply(match choice {
+                0 | 1 => Kind::Join(Join { groups: vec![NewGroup { gid, nodes: vec![1] }] }),
+                2 => Kind::Leave(Leave { gids: vec![gid] }),
+                3..=5 => Kind::Move(request),
+                6 => Kind::Move(Move { shard, gid: 0, release: true }),
+                7 => Kind::CancelMove(CancelMove { shard }),
+                _ => Kind::MoveMany(MoveMany { base, moves: vec![request] }),
+            });
+            if choice == 0 {
+                settle_all(&mut ctrler);
+            }
+        }
+    }
+
     /// Runs mostly migration commands against one group, interleaved with joins and moves.
     #[test]
     fn random_migration_commands_preserve_invariants(
         steps in vec(prop_oneof![12 => migration(), 1 => valid_join(), 1 => (0u32..4, 1u64..9)
-            .prop_map(|(shard, gid)| Kind::Move(Move { shard, gid }))], 1..120),
+            .prop_map(|(shard, gid)| Kind::Move(Move { shard, gid, release: false }))], 1..120),
     ) {
         let mut ctrler = TestCtrler::bootstrapped(small_options(), 4, 3);
         ctrler.apply(Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1, 2] }] }));

@@ -47,12 +47,12 @@ proptest! {
     fn rebalance_is_balanced_and_minimal(
         shards in prop::collection::vec(0u64..20, 1..60), live in groups(),
     ) {
-        let next = rebalance(&shards, &live);
-        assert_balanced(&next, &live);
+        let next = rebalance(&shards, &live, |_| false);
+        assert_balanced(&next, &live, |_| false);
         let moves = moved(&shards, &next).count();
         prop_assert_eq!(moves, min_moves_brute_force(&shards, &live));
         prop_assert_eq!(moves, min_moves_formula(&shards, &live));
-        prop_assert_eq!(rebalance(&next, &live), next.clone(), "balanced shards stay where they are");
+        prop_assert_eq!(rebalance(&next, &live, |_| false), next.clone(), "balanced shards must stay");
         let before = shard_counts(&shards, &live);
         let after = shard_counts(&next, &live);
         for (from, to) in moved(&shards, &next) {
@@ -61,18 +61,42 @@ proptest! {
         }
     }
 
+    /// Compares with every assignment of up to six shards to up to four groups. Group 0 has left.
+    #[test]
+    fn rebalance_around_pins_is_balanced_and_minimal(
+        placed in prop::collection::vec((0u64..4, any::<bool>()), 1..7), groups in 1u64..5,
+    ) {
+        let live: BTreeSet<u64> = (1..=groups).collect();
+        let shards: Vec<u64> = placed.iter().map(|(gid, _)| *gid).collect();
+        let mut candidates = vec![Vec::new()];
+        for (gid, is_pinned) in &placed {
+            let owners = if *is_pinned && live.contains(gid) { *gid..=*gid } else { 1..=groups };
+            let extend = |prefix: &Vec<u64>| -> Vec<Vec<u64>> {
+                owners.clone().map(|owner| [&prefix[..], &[owner]].concat()).collect()
+            };
+            candidates = candidates.iter().flat_map(extend).collect();
+        }
+        let cost = |next: &Vec<u64>| {
+            let squares = live.iter().map(|gid| next.iter().filter(|owner| *owner == gid).count().pow(2));
+            (squares.sum::<usize>(), moved(&shards, next).count())
+        };
+        let next = rebalance(&shards, &live, |shard| placed[shard as usize].1);
+        prop_assert!(candidates.contains(&next), "a pinned shard has moved: {:?}", next);
+        prop_assert_eq!(Some(cost(&next)), candidates.iter().map(cost).min());
+    }
+
     #[test]
     fn join_and_leave_move_no_shards_between_remaining_groups(
         count in 1usize..80, old in groups(), new in groups(),
     ) {
-        let shards = rebalance(&vec![0; count], &old);
-        let joined = rebalance(&shards, &(&old | &new));
+        let shards = rebalance(&vec![0; count], &old, |_| false);
+        let joined = rebalance(&shards, &(&old | &new), |_| false);
         for (from, to) in moved(&shards, &joined) {
             prop_assert!(old.contains(&from) && !old.contains(&to), "g{} to g{} on a join", from, to);
         }
         let remaining: BTreeSet<u64> = &old - &new;
         if !remaining.is_empty() {
-            for (from, to) in moved(&shards, &rebalance(&shards, &remaining)) {
+            for (from, to) in moved(&shards, &rebalance(&shards, &remaining, |_| false)) {
                 prop_assert!(
                     !remaining.contains(&from) && remaining.contains(&to),
                     "g{} to g{} on a leave",
@@ -106,14 +130,14 @@ fn minimality_check_detects_round_robin_reassignment() {
     let shards = [1, 1, 1, 2, 2, 2, 3, 3, 3];
     let live = BTreeSet::from([1, 2, 3]);
     let round_robin: Vec<u64> = (0..shards.len() as u64).map(|shard| shard % 3 + 1).collect();
-    assert_balanced(&round_robin, &live);
+    assert_balanced(&round_robin, &live, |_| false);
     assert!(moved(&shards, &round_robin).count() > min_moves_brute_force(&shards, &live));
     assert_eq!(min_moves_brute_force(&shards, &live), 0);
 }
 
 #[test]
 fn rebalance_without_live_groups_changes_nothing() {
-    assert_eq!(rebalance(&[1, 2, 0], &BTreeSet::new()), [1, 2, 0]);
+    assert_eq!(rebalance(&[1, 2, 0], &BTreeSet::new(), |_| false), [1, 2, 0]);
 }
 
 /// The limit is on CPU time, and catches a change of complexity.
@@ -125,12 +149,12 @@ fn rebalance_is_fast_for_10000_shards_and_200_groups() {
     for gid in 1..=200 {
         live.insert(gid);
         let start = thread_cpu_time();
-        shards = rebalance(&shards, &live);
+        shards = rebalance(&shards, &live, |_| false);
         slowest = slowest.max(thread_cpu_time() - start);
     }
-    assert_balanced(&shards, &live);
+    assert_balanced(&shards, &live, |_| false);
     live.retain(|gid| gid % 2 == 0);
-    shards = rebalance(&shards, &live);
-    assert_balanced(&shards, &live);
+    shards = rebalance(&shards, &live, |_| false);
+    assert_balanced(&shards, &live, |_| false);
     assert!(slowest.as_millis() < 500, "one rebalance took {slowest:?}");
 }

@@ -5,10 +5,11 @@
 //! are proposed to the controller (see `migrations` for those of cloud migrations):
 //!
 //! ```text
-//! bootstrap [cluster=ID] [shards=N] [controllers=N]                          remove-node NODE
-//! register NODE [cluster=ID] [disk=ID] [address=HOST:PORT] [peer=HOST:PORT] [zone=NAME]
+//! bootstrap [cluster=ID] [shards=N] [controllers=N] [version=N]              remove-node NODE
+//! register NODE [cluster=ID] [disk=ID] [address=HOST:PORT] [peer=HOST:PORT] [zone=NAME] [version=N]
 //! join GID=NODE-NODE...          leave GID...
 //! move SHARD GID                 move-many BASE_CONFIG SHARD=GID...       cancel-move SHARD
+//! release-shard SHARD
 //! report GID INCARNATION SETTLED_CONFIG [initialised=BOOL] [member=ID]
 //! change-replicas GID [add=NODE] [remove=NODE] [lost=BOOL]
 //! finish-replica-change GID INCARNATION REVISION MEMBER...
@@ -16,10 +17,10 @@
 //! lock HOLDER TTL_MS [maybe_duplicate=BOOL]                               unlock TOKEN
 //! ```
 //!
-//! `config [NUM]`, `registry`, `nodes`, `status`, `rows`, `digest`, `migrations` and `files ID` print state.
-//! `options [FIELD=VALUE]...` starts over with an empty controller, `clock MS` sets the timestamp of later
-//! commands, and `reopen` simulates a restart. In the output, `g1` is a group, `n1` a node, and `m1` a member
-//! id or a migration.
+//! `config [NUM]`, `registry`, `nodes`, `status`, `rows`, `digest`, `pins`, `migrations` and `files ID` print
+//! state. `options [FIELD=VALUE]...` starts over with an empty controller, `clock MS` sets the timestamp of
+//! later commands, and `reopen` simulates a restart. In the output, `g1` is a group, `n1` a node, and `m1` a
+//! member id or a migration.
 //!
 //! To regenerate the expected output, run
 //! `UPDATE_GOLDENFILES=1 cargo test --workspace --test shardctrler stories` and review every changed line.
@@ -69,6 +70,7 @@ impl goldenscript::Runner for StoryRunner {
             "status" => self.status(),
             "rows" => self.rows(),
             "digest" => self.digest(),
+            "pins" => format!("pinned: {:?}", Vec::from_iter(self.ctrler.state_machine.pinned_shards())),
             "migrations" => self.migrations(),
             "files" => self.files(required_arg(&mut args)?),
             name => {
@@ -213,7 +215,8 @@ fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Bo
         "drain" => Kind::Drain(Drain { node: required_arg(args)?, undo: false, force: true }),
         "undrain" => Kind::Drain(Drain { node: required_arg(args)?, undo: true, force: true }),
         "remove-node" => Kind::RemoveNode(RemoveNode { node: required_arg(args)? }),
-        "move" => Kind::Move(Move { shard: required_arg(args)?, gid: required_arg(args)? }),
+        "move" => Kind::Move(Move { shard: required_arg(args)?, gid: required_arg(args)?, release: false }),
+        "release-shard" => Kind::Move(Move { shard: required_arg(args)?, gid: 0, release: true }),
         "cancel-move" => Kind::CancelMove(CancelMove { shard: required_arg(args)? }),
         "move-many" => Kind::MoveMany(MoveMany { base: required_arg(args)?, moves: moves(args)? }),
         "configure" => {
@@ -243,7 +246,7 @@ fn bootstrap(args: &mut ArgumentConsumer<'_>) -> Result<Bootstrap, Box<dyn Error
     let nodes: u64 = keyword_arg(args, "controllers", 3)?;
     let replica = |node| Replica { node, member: node, disk: 100 + node };
     Ok(Bootstrap {
-        cluster_version: 1,
+        cluster_version: keyword_arg(args, "version", 1)?,
         id: 0,
         cluster: keyword_arg(args, "cluster", CLUSTER.to_owned())?,
         shards: keyword_arg(args, "shards", 8)?,
@@ -262,7 +265,7 @@ fn register(args: &mut ArgumentConsumer<'_>) -> Result<Register, Box<dyn Error>>
         redis_address: keyword_arg(args, "redis", String::new())?,
         zone: keyword_arg(args, "zone", String::new())?,
         cluster_version_min: 1,
-        cluster_version_max: 1,
+        cluster_version_max: keyword_arg(args, "version", 1)?,
     })
 }
 
@@ -279,7 +282,7 @@ fn join(args: &mut ArgumentConsumer<'_>) -> Result<Join, Box<dyn Error>> {
 fn moves(args: &mut ArgumentConsumer<'_>) -> Result<Vec<Move>, Box<dyn Error>> {
     let mut moves = Vec::new();
     while let Some((shard, gid)) = args.next_key() {
-        moves.push(Move { shard: shard.parse()?, gid: gid.parse()? });
+        moves.push(Move { shard: shard.parse()?, gid: gid.parse()?, release: false });
     }
     Ok(moves)
 }

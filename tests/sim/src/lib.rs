@@ -81,6 +81,7 @@ mod operator_errors;
 pub mod output;
 mod partial_failure;
 pub mod partition;
+mod pins;
 pub mod plan;
 mod queues;
 mod recovery_txns;

@@ -207,6 +207,9 @@ async fn run_phases(
     let admins = AdminWorkload::start(admin_options(plan), context);
     let users = UserWorkload::start(world, &client);
     let stop = CancellationToken::new();
+    if case.is_none() {
+        crate::pins::check_until(world, &client, stop.clone());
+    }
     let migrations = MigrationWorkload::new(world.clone());
     let schedule = match plan.migrates && plan.schedules {
         true => Some(ScheduleWorkload::start(world.clone(), &migrations).await),
@@ -377,6 +380,7 @@ pub(crate) fn admin_options(plan: &SimPlan) -> AdminOptions {
         groups_min: 1,
         interval: plan.admin_interval.clone(),
         weights: plan.admin_weights,
+        reserved_shards: crate::pins::is_checked(plan).into(),
         ..AdminOptions::default()
     }
 }

@@ -21,8 +21,10 @@ pub(crate) enum AdminOp {
     Join(u64, Vec<u64>),
     /// Removes the group with this gid.
     Leave(u64),
-    /// Moves a shard: (shard, target gid).
+    /// Moves a shard and releases it, so that joins still find shards to move: (shard, target gid).
     Move(u32, u64),
+    /// Moves a shard and leaves it pinned: (shard, target gid).
+    Pin(u32, u64),
     /// Starts a move and cancels it immediately: (shard, target gid).
     CancelMove(u32, u64),
     /// Adds a replica: (gid, node).
@@ -45,7 +47,7 @@ impl AdminOp {
         match self {
             Self::Join(..) => "join",
             Self::Leave(_) => "leave",
-            Self::Move(..) => "move",
+            Self::Move(..) | Self::Pin(..) => "move",
             Self::CancelMove(..) => "cancel_move",
             Self::AddReplica(..) => "add_replica",
             Self::RemoveReplica(..) => "remove_replica",
@@ -64,7 +66,13 @@ impl AdminOp {
         let result = match self {
             Self::Join(gid, nodes) => admin.join(vec![NewGroup { gid: *gid, nodes: nodes.clone() }]).await,
             Self::Leave(gid) => admin.leave([GroupId(*gid)]).await,
-            Self::Move(shard, gid) => admin.move_shard(ShardId(*shard), GroupId(*gid)).await,
+            Self::Move(shard, gid) => {
+                let moved = admin.move_shard(ShardId(*shard), GroupId(*gid)).await?;
+                // This fails before cluster version 2, which has no pins.
+                drop(admin.release_shard(ShardId(*shard)).await);
+                Ok(moved)
+            }
+            Self::Pin(shard, gid) => admin.move_shard(ShardId(*shard), GroupId(*gid)).await,
             Self::CancelMove(shard, gid) => {
                 let moved = admin.move_shard(ShardId(*shard), GroupId(*gid)).await?;
                 // Cancelling fails if a small shard has already finished moving. The move then remains in
@@ -85,7 +93,9 @@ impl AdminOp {
     pub fn to_event(&self, outcome: String) -> Event {
         let (node, gid, shard) = match *self {
             Self::Join(gid, _) | Self::Leave(gid) => (None, Some(gid), None),
-            Self::Move(shard, gid) | Self::CancelMove(shard, gid) => (None, Some(gid), Some(shard)),
+            Self::Move(shard, gid) | Self::Pin(shard, gid) | Self::CancelMove(shard, gid) => {
+                (None, Some(gid), Some(shard))
+            }
             Self::AddReplica(gid, node)
             | Self::RemoveReplica(gid, node)
             | Self::ReplaceReplica(gid, _, node)
@@ -104,6 +114,7 @@ pub(crate) fn random_op(
     rng: &Rng,
 ) -> Option<AdminOp> {
     let live: Vec<u64> = live_groups(registry).map(|group| group.gid).filter(|gid| *gid != 0).collect();
+    let owners = &config.shards[..config.shards.len().saturating_sub(options.reserved_shards)];
     let [join, leave, moves, replicas] = options.weights.map(u64::from);
     let number = rng.below(join + leave + moves + replicas);
     if number < join {
@@ -113,11 +124,12 @@ pub(crate) fn random_op(
         let can_leave = live.len() > options.groups_min.max(1);
         rng.pick(&live).filter(|_| can_leave).map(|gid| AdminOp::Leave(*gid))
     } else if number < join + leave + moves {
-        let shard = u32::try_from(rng.below(config.shards.len() as u64)).ok()?;
-        rng.pick(&live).map(|gid| AdminOp::Move(shard, *gid))
+        let shard = u32::try_from(rng.below(owners.len() as u64)).ok()?;
+        let op = if rng.permille(250) { AdminOp::Pin } else { AdminOp::Move };
+        rng.pick(&live).map(|gid| op(shard, *gid))
     } else {
         match rng.below(6) {
-            0 => random_cancel_move(config, &live, rng),
+            0 => random_cancel_move(owners, &live, rng),
             1 => random_drain(registry, rng),
             2 => random_leader_transfer(registry, rng),
             _ => random_replica_change(registry, rng),
@@ -130,8 +142,8 @@ fn live_groups(registry: &Registry) -> impl Iterator<Item = &GroupRecord> {
     registry.groups.iter().filter(|group| group.state() == GroupState::Live)
 }
 
-fn random_cancel_move(config: &ShardConfig, live: &[u64], rng: &Rng) -> Option<AdminOp> {
-    let shards: Vec<(u32, u64)> = (0..).zip(config.shards.iter().copied()).collect();
+fn random_cancel_move(owners: &[u64], live: &[u64], rng: &Rng) -> Option<AdminOp> {
+    let shards: Vec<(u32, u64)> = (0..).zip(owners.iter().copied()).collect();
     let (shard, owner) = *rng.pick(&shards)?;
     let others: Vec<u64> = live.iter().copied().filter(|gid| *gid != owner).collect();
     rng.pick(&others).map(|gid| AdminOp::CancelMove(shard, *gid))
@@ -219,7 +231,7 @@ mod tests {
         assert!(ops.iter().all(|op| match op {
             AdminOp::Join(gid, _) => *gid == 3,
             AdminOp::Leave(gid) => (1..=2).contains(gid),
-            AdminOp::Move(shard, gid) => *shard < 8 && (1..=2).contains(gid),
+            AdminOp::Move(shard, gid) | AdminOp::Pin(shard, gid) => *shard < 8 && (1..=2).contains(gid),
             _ => false,
         }));
     }

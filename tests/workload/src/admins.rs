@@ -36,6 +36,8 @@ pub struct AdminOptions {
     pub weights: [u32; 4],
     /// The admins wait while the moves of more than this many configs are unfinished.
     pub unsettled_configs_max: u64,
+    /// The number of highest-numbered shards that the admins neither move nor release.
+    pub reserved_shards: usize,
 }
 
 impl Default for AdminOptions {
@@ -49,6 +51,7 @@ impl Default for AdminOptions {
             interval: Duration::from_millis(200)..Duration::from_secs(2),
             weights: [1, 1, 3, 0],
             unsettled_configs_max: u64::MAX,
+            reserved_shards: 0,
         }
     }
 }

@@ -47,7 +47,7 @@ impl ShardCtrlerService for FakeService {
             _ => Some(latest.clone()),
         };
         let registry = registry.then_some(newest);
-        Ok(Response::new(QueryResponse { leader: None, config, latest: latest.num, oldest: 0, registry }))
+        Ok(Response::new(QueryResponse { config, latest: latest.num, registry, ..QueryResponse::default() }))
     }
 
     async fn watch_config(

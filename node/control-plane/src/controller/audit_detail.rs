@@ -17,6 +17,7 @@ impl Display for AuditDetail<'_> {
                 list(f, ",", &group.nodes, |f, node| write!(f, "{node}"))
             }),
             Kind::Leave(leave) => list(f, "; ", &leave.gids, |f, gid| write!(f, "remove group {gid}")),
+            Kind::Move(it) if it.release => write!(f, "release shard {}", it.shard),
             Kind::Move(it) => write!(f, "move shard {} to group {}", it.shard, it.gid),
             Kind::MoveMany(many) => list(f, "; ", &many.moves, |f, it| AuditDetail(&Kind::Move(*it)).fmt(f)),
             Kind::CancelMove(it) => write!(f, "cancel the move of shard {}", it.shard),

@@ -157,6 +157,9 @@ impl ControllerHandler {
         } else if request.registry {
             response.registry = Some((**machine.registry()).clone());
         }
+        if response.config.is_some() && num.is_none() && !request.stale {
+            response.pinned_shards = machine.pinned_shards().collect();
+        }
         Ok(response)
     }
 
@@ -191,7 +194,8 @@ impl ControllerHandler {
         let is_news = !is_known(request, cached.config.num, cached.registry.revision);
         let registry = (is_news && request.registry).then(|| (*cached.registry).clone());
         let config = is_news.then(|| (*cached.config).clone());
-        QueryResponse { leader: None, config, latest: cached.config.num, oldest: cached.config.num, registry }
+        let latest = cached.config.num;
+        QueryResponse { config, latest, oldest: latest, registry, ..QueryResponse::default() }
     }
 }
 

@@ -13,7 +13,7 @@ use flotilla_proto::ctrl_v1::{
 };
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::api::{ChangeCause, ConfigLookup, Query, QueryResult};
-use flotilla_shardctrler::{ShardCtrler, placement, rebalance, redundancy};
+use flotilla_shardctrler::{ShardCtrler, placement, redundancy};
 use flotilla_types::limits::{GROUPS_MAX, REPLICAS_MAX};
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
@@ -85,11 +85,7 @@ pub fn check_join(liveness: &Liveness, controller: &Group<ShardCtrler>, join: &J
         return None;
     }
     let all = machine.live_groups().map(|group| group.gid).chain(join.groups.iter().map(|group| group.gid));
-    let (gid, reason) = target_without_quorum(
-        liveness,
-        &machine,
-        &rebalance(&machine.latest_config().shards, &all.collect()),
-    )?;
+    let (gid, reason) = target_without_quorum(liveness, &machine, &machine.rebalanced(&all.collect()))?;
     let message = format!(
         "groups: group {gid} would also receive shards but has no quorum: {reason}; bring that node back, or \
          make the group leave first"
@@ -176,7 +172,7 @@ pub fn check_leave(
     if !command.gids.iter().all(|gid| remaining.remove(gid)) {
         return None;
     }
-    let owners = rebalance(&machine.latest_config().shards, &remaining);
+    let owners = machine.rebalanced(&remaining);
     let (gid, reason) = target_without_quorum(liveness, &machine, &owners)?;
     let message = format!(
         "gids: group {gid} would receive shards but has no quorum: {reason}; bring that node back, or make \

@@ -185,7 +185,7 @@ fn first_step(measured: &MeasuredPlan) -> Vec<Move> {
         *bytes = bytes.saturating_add(measured.loads[planned.shard as usize].bytes);
         is_in_step
     });
-    moves.map(|planned| Move { shard: planned.shard, gid: planned.to }).collect()
+    moves.map(|planned| Move { shard: planned.shard, gid: planned.to, release: false }).collect()
 }
 
 fn describe_cause(planned: &PlannedMove, groups: &BTreeMap<u64, GroupLoad>) -> String {

@@ -61,6 +61,27 @@ async fn config_history(client: &Client, latest: u64) -> Vec<ShardConfig> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn moved_shard_stays_until_it_is_released() {
+    let cluster = Cluster::builder().nodes(1).controllers(1).shards(2).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1])]).await;
+    let pinned = cluster.flotilla(&["ctl", "move", "1", "1"]).await;
+    pinned.expect(0, &["shard 1 is pinned to group 1", "flotilla ctl move 1 --release"]);
+    cluster.flotilla(&["ctl", "query"]).await.expect(0, &["pinned shards: 1"]);
+    assert_eq!(cluster.flotilla(&["--json", "ctl", "move", "0", "1"]).await.json()["pinned"], true);
+    cluster.kill9(&[1]);
+    cluster.restart(&[1]);
+    cluster.join(&client, &[(2, &[1])]).await;
+    assert_eq!(cluster.config(&client).await.shards, [1, 1]);
+
+    cluster.flotilla(&["ctl", "move", "0", "--release"]).await.expect(0, &["shard 0 is released"]);
+    assert_eq!(cluster.flotilla(&["--json", "ctl", "query"]).await.json()["pinned"].to_string(), "[1]");
+    cluster.join(&client, &[(3, &[1])]).await;
+    assert_eq!(cluster.config(&client).await.shards, [2, 1]);
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn join_and_leave_rebalance_and_survive_restarts() {
     let cluster = Cluster::builder().start().await;
     let client = cluster.client().await;
@@ -168,17 +189,22 @@ fn invalid_requests() -> Vec<(&'static str, AdminRequest, Code, &'static [&'stat
         ("leave of a gid twice", leave(&[1, 1]), Code::Invalid, &["twice"]),
         (
             "move of a shard out of range",
-            AdminRequest::Move(Move { shard: 10, gid: 1 }),
+            AdminRequest::Move(Move { shard: 10, gid: 1, release: false }),
             Code::NotFound,
             &["shard", "0 to 9"],
         ),
         (
             "move to an unknown gid",
-            AdminRequest::Move(Move { shard: 0, gid: 42 }),
+            AdminRequest::Move(Move { shard: 0, gid: 42, release: false }),
             Code::NotFound,
             &["group 42"],
         ),
-        ("move to gid 0", AdminRequest::Move(Move { shard: 0, gid: 0 }), Code::Invalid, &["group 0"]),
+        (
+            "move to gid 0",
+            AdminRequest::Move(Move { shard: 0, gid: 0, release: false }),
+            Code::Invalid,
+            &["group 0"],
+        ),
     ]
 }
 

@@ -11,6 +11,7 @@ use flotilla_sim::net::address;
 use flotilla_sim::plan::SimPlan;
 use flotilla_sim::upgrade::{PREVIOUS, finalize_unchecked, replica_versions, restart_as};
 use flotilla_sim::world::World;
+use flotilla_types::ShardId;
 use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
 use tokio::time::sleep;
 
@@ -43,6 +44,8 @@ fn node_can_roll_back_until_finalize_and_keeps_its_data_if_it_tries_later() {
         assert!(refusal.contains("cannot be replicated: it needs cluster version"), "{refusal}");
         restart_as(&world, 2, SUPPORTED).await;
         assert_eq!(replica_versions(&world), [SUPPORTED.min; 3]);
+        let refusal = admin.release_shard(ShardId(0)).await.expect_err("version 1 has no pins").to_string();
+        assert!(refusal.contains("needs cluster version 2"), "{refusal}");
 
         world.crash(3, Crash::Kill);
         let refusal = admin.finalize(SUPPORTED.max).await.expect_err("node 3 is down").to_string();

@@ -158,6 +158,8 @@ pub async fn measure_moves(plan: &MovePlan, log: &dyn Fn(&str)) -> Result<MoveRe
     }
     let mut moving = moving.finish().await;
     let others = others.finish().await;
+    // The moves have pinned the shard. If the release fails, `flotilla ctl query` lists the pin.
+    drop(client.admin().release_shard(shard).await);
     moving.checks += read_back(client, TAG, plan.fill_spec()).await?;
     Ok(MoveReport::new(plan, &move_stats, [moving, others]))
 }

@@ -81,7 +81,7 @@ async fn changes_that_would_lose_quorum_are_refused() {
     let no_quorum_text = ["group 2", "has no quorum: node 4 has sent no heartbeat", "bring that node back"];
     cluster.flotilla(&["ctl", "move", &shard.to_string(), "2"]).await.expect(1, &no_quorum_text);
     cluster.flotilla(&["ctl", "leave", "1"]).await.expect(1, &no_quorum_text);
-    let result = client.admin().move_many(config.num, vec![Move { shard, gid: 2 }]).await;
+    let result = client.admin().move_many(config.num, vec![Move { shard, gid: 2, release: false }]).await;
     let result = result.expect_err("group 2 is dead").to_string();
     assert!(no_quorum_text.iter().all(|expected_text| result.contains(expected_text)), "{result}");
     // Only node 4 could take over the controller replica on node 1.
