@@ -17,6 +17,8 @@ flotilla_env::names! {
     READ_CHECK_REFUSED = "read_check_refused";
     /// A snapshot was built.
     SNAPSHOT_BUILT = "snapshot_built";
+    /// A follower continued a snapshot of which it had kept a part.
+    SNAPSHOT_RESUMED = "snapshot_resumed";
     /// A snapshot from a leader was installed.
     SNAPSHOT_INSTALLED = "snapshot_installed";
     /// A replica applied a log entry that carried a sideloaded SST.

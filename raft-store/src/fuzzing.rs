@@ -132,7 +132,6 @@ fn identity(body: &[u8]) {
 pub fn snapshot(data: &[u8]) {
     let mut frames = split_frames(data);
     let Some(Ok(begin)) = frames.next().map(pb::SnapshotBegin::decode) else { return };
-    let Ok(meta) = convert::snapshot_meta_from_pb(begin.meta.clone().unwrap_or_default()) else { return };
     let dir = TempDir::new();
     let path = dir.0.join("tmp-1");
     let guard = DirGuard::new(path.clone(), disk());
@@ -148,7 +147,7 @@ pub fn snapshot(data: &[u8]) {
                 }
             }
             Some(Frame::End(end)) => {
-                let Ok(snapshot) = files.finish(&end, meta) else { return assert!(!path.exists()) };
+                let Ok(snapshot) = files.finish(&end) else { return assert!(!path.exists()) };
                 let found: u64 =
                     snapshot.files().expect("list the snapshot's files").iter().map(|(_, bytes)| bytes).sum();
                 return assert_eq!(found, end.bytes, "only the announced files exist, all complete");

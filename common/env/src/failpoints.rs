@@ -53,6 +53,8 @@ pub mod failpoint {
         TINY_SNAPSHOT_CHUNK = "tiny_snapshot_chunk";
         /// The sender of a snapshot sleeps before it sends a chunk.
         SLOW_SNAPSHOT_CHUNK = "slow_snapshot_chunk";
+        /// The stream of a snapshot ends early.
+        INTERRUPTED_SNAPSHOT = "interrupted_snapshot";
         /// A snapshot is built although few entries were applied since the last one.
         EARLY_SNAPSHOT = "early_snapshot";
         /// A replica is compacted, which replaces its snapshot, although it has little dead data.

@@ -27,6 +27,7 @@ use crate::log::replica_log::{LogBounds, ReplicaLog};
 use crate::raft_types::Raft;
 use crate::state::erased::ErasedReplica;
 use crate::transport::peer_client::PeerClients;
+use crate::transport::snapshot::RESUME_TIMEOUT;
 
 /// How long to wait for a triggered snapshot before continuing without it.
 const SNAPSHOT_BUILD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,8 +38,6 @@ const STAGGER_PHASES: u32 = 4;
 /// The delay per phase before a snapshot refresh, roughly the time to build a snapshot. Without it all
 /// members would refresh together, because they free space at the same time.
 const SNAPSHOT_REFRESH_STAGGER: Duration = Duration::from_millis(400);
-/// A member that has not replied for this long is treated as offline, even if it was sent a snapshot.
-const MEMBER_INACTIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to retry a purge that was deferred for a lagging member.
 const PURGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -212,7 +211,8 @@ impl LogCompactor {
         let is_new_leader = purged.map(|id| id.leader_id.term) < vote.map(|vote| vote.leader_id.term);
         let purged = purged.map_or(0, |id| id.index);
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let active = active_members(&metrics, &self.peers, MEMBER_INACTIVE_TIMEOUT);
+        // A member that has not replied for this long is treated as offline, even if it was sent a snapshot.
+        let active = active_members(&metrics, &self.peers, RESUME_TIMEOUT);
         let mut members = metrics.replication.unwrap_or_default();
         members.remove(&self.peers.local.member);
         // A new leader has no match index for a member that has not replied yet. That member may be the

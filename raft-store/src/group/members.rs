@@ -19,6 +19,7 @@ use crate::ids::Peer;
 use crate::log::replica_log::{ReplicaLog, next_index};
 use crate::raft_types::{C, Raft};
 use crate::transport::peer_client::PeerClients;
+use crate::transport::snapshot::RESUME_TIMEOUT;
 
 /// The most entries that the target of a leader transfer may have left to receive and apply. Entries in
 /// flight reach the target before it campaigns.
@@ -145,14 +146,16 @@ impl<M: StateMachine> Group<M> {
         replication.iter().map(|(id, matched)| (*id, lag_of(matched))).collect()
     }
 
-    /// Returns whether this leader is sending a snapshot to an active member, or has an active member more
-    /// than [`LEADER_LAG_MAX`] entries behind. A leader change would restart that catch-up with a new
-    /// snapshot.
+    /// Returns whether this leader is sending a snapshot, or has an active member more than
+    /// [`LEADER_LAG_MAX`] entries behind. A leader change would restart that catch-up with a new snapshot, so
+    /// a member that has just installed one may be silent for as long as during the transfer.
     pub fn is_catching_up_member(&self) -> bool {
-        let active = self.active_members(self.member_timeout());
-        let is_far_behind =
-            |member, lag| lag > Some(LEADER_LAG_MAX) || self.inner.peers.snapshot_progress.is_sending(member);
-        self.lag().into_iter().any(|(member, lag)| active.contains(&member) && is_far_behind(member, lag))
+        let snapshots = &self.inner.peers.snapshot_progress;
+        let mut active = self.active_members(RESUME_TIMEOUT);
+        active.retain(|member| snapshots.has_installed(*member));
+        active.extend(self.active_members(self.member_timeout()));
+        let is_far_behind = |member, lag| active.contains(&member) && lag > Some(LEADER_LAG_MAX);
+        self.lag().into_iter().any(|(member, lag)| snapshots.is_sending(member) || is_far_behind(member, lag))
     }
 
     /// Returns the members that replied to this leader within `timeout`, including the leader. Empty unless

@@ -404,7 +404,8 @@ impl<M: StateMachine> Group<M> {
         let committed =
             crate::log::replica_log::next_index(&self.raft().metrics().borrow_watched().cluster_committed);
         let lag = committed.saturating_sub(*self.inner.replica.applied_next.borrow());
-        (self.inner.handler.snapshot_permit.available_permits() > 0).then_some(lag)
+        let snapshot = &self.inner.handler.incoming_snapshot;
+        (!snapshot.is_busy() && !snapshot.is_interrupted()).then_some(lag)
     }
 
     /// Like [`Group::watch`], but changes only with the role, the term, the leader, the vote or the Raft

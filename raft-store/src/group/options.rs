@@ -47,7 +47,7 @@ pub struct RaftTimings {
     pub election_ms_max: u64,
     /// For how long an AppendEntries request may make no progress. Replication then starts again.
     pub append_ms_max: u64,
-    /// The longest gap between two chunks before a snapshot transfer is aborted.
+    /// The longest gap between two chunks before the stream of a snapshot counts as interrupted.
     pub snapshot_chunk_ms_max: u64,
     /// The timeout for a follower to install a received snapshot. An allowance for verifying the snapshot,
     /// proportional to its size, is added.

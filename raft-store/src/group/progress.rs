@@ -295,7 +295,7 @@ impl State {
         let end = next_index(&log.last);
         let committed = next_index(&log.committed).min(end);
         let applied = handler.replica.applied_next();
-        let is_installing = handler.snapshot_permit.available_permits() == 0;
+        let is_installing = handler.incoming_snapshot.is_busy();
         self.apply.observe((applied < committed && !is_installing).then_some(applied), limit);
         // A leader without a quorum is replaced anyway, and a large entry takes its time on any link.
         let awaits_commit = committed < end

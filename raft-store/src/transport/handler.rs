@@ -10,19 +10,21 @@ use openraft::Snapshot;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use crate::blocking::blocking;
+use crate::code_probe;
 use crate::convert;
 use crate::log::replica_log::next_index;
 use crate::raft_types::{C, Commands, LogId, Payload, Raft, Vote};
-use crate::space::DiskSpace;
+use crate::space::{DiskPressure, DiskSpace};
 use crate::state::erased::ErasedReplica;
 use crate::transport::peer_client::PeerClients;
 use crate::transport::read_index_acks::accepts_leader;
+use crate::transport::snapshot::recv::{IncomingSnapshot, SnapshotReceiver};
 use crate::transport::sst_staging::SstStager;
 
 /// How long the refusal of a snapshot that does not fit is delayed. The leader would retry it at once.
@@ -49,8 +51,7 @@ pub(crate) struct GroupHandler {
     pub stager: SstStager,
     /// The disk whose pressure is reported in append replies, and on which a snapshot must fit.
     pub space: Arc<DiskSpace>,
-    /// A single permit, held while a snapshot is being received and installed.
-    pub snapshot_permit: Semaphore,
+    pub incoming_snapshot: IncomingSnapshot,
     pub chunk_timeout: Duration,
     /// When this replica last accepted an append or a heartbeat from a leader.
     pub leader_contact: LastContact,
@@ -223,29 +224,74 @@ impl GroupHandler {
         })
     }
 
+    /// Answers a leader that asks how much of the snapshot in `begin` this replica has.
+    pub fn query_snapshot(&self, begin: &pb::SnapshotBegin) -> pb::SnapshotReply {
+        // A stream leaves its files or installs them before it releases the permit, so check that first.
+        if self.incoming_snapshot.is_busy() {
+            return pb::SnapshotReply { is_busy: true, ..Default::default() };
+        }
+        let latest = self.replica.latest_snapshot().map(|latest| convert::snapshot_meta_to_pb(&latest.meta));
+        let vote = self.peers.log.bounds().vote.as_ref().map(convert::vote_to_pb);
+        pb::SnapshotReply {
+            vote: vote.filter(|_| vote == begin.vote && latest == begin.meta),
+            received_bytes: self.incoming_snapshot.received_bytes(begin),
+            is_busy: false,
+        }
+    }
+
+    /// Receives and installs a snapshot. That runs as a task of its own, so that the installation finishes
+    /// even if the connection breaks. The leader then learns the result from its next query.
     pub async fn install_snapshot(
-        &self,
+        self: Arc<Self>,
         begin: pb::SnapshotBegin,
-        mut frames: Streaming<pb::SnapshotFrame>,
+        frames: Streaming<pb::SnapshotFrame>,
     ) -> Result<pb::SnapshotReply, Status> {
-        let Ok(_permit) = self.snapshot_permit.try_acquire() else {
-            return Err(Status::aborted("another snapshot is being received"));
-        };
+        let (reply_sender, reply) = oneshot::channel();
+        self.peers.spawner.clone().spawn(async move {
+            let Ok(permit) = self.incoming_snapshot.permit.try_acquire() else {
+                return drop(reply_sender.send(Err(Status::aborted("another snapshot is being received"))));
+            };
+            let result = Box::pin(self.receive_and_install(&begin, frames)).await;
+            drop(permit);
+            drop(reply_sender.send(result));
+            let term = begin.vote.map(|vote| vote.term);
+            let is_unwanted = || {
+                let has_new_leader = self.peers.log.bounds().vote.map(|vote| vote.leader_id.term) > term;
+                has_new_leader || self.space.pressure() == DiskPressure::Full
+            };
+            self.incoming_snapshot.expire_partial(&self.stop, is_unwanted).await;
+        });
+        let vote = reply.await.map_err(|_| stopped_status("shut down"))??;
+        Ok(pb::SnapshotReply { vote: Some(convert::vote_to_pb(&vote)), ..Default::default() })
+    }
+
+    /// Returns this replica's vote after the installation.
+    async fn receive_and_install(
+        &self,
+        begin: &pb::SnapshotBegin,
+        mut frames: Streaming<pb::SnapshotFrame>,
+    ) -> Result<Vote, Status> {
         let vote = begin.vote.as_ref().map(convert::vote_from_pb);
         let vote = vote.ok_or_else(|| Status::invalid_argument("the leader's vote is missing"))?;
         let bytes = begin.files.iter().fold(0, |sum: u64, file| sum.saturating_add(file.bytes));
-        if !blocking(|| self.space.admit_snapshot(bytes, self.replica.db().engine.size_bytes())) {
+        let partial = self.incoming_snapshot.take_partial(begin);
+        // The bytes that were kept are already missing from the free space.
+        let needed_bytes = bytes - partial.as_ref().map_or(0, |partial| partial.received_bytes);
+        if !blocking(|| self.space.admit_snapshot(needed_bytes, self.replica.db().engine.size_bytes())) {
             tokio::time::sleep(SNAPSHOT_REFUSAL_DELAY).await;
             return Err(Status::unavailable(format!(
                 "the disk has no space for a snapshot of {bytes} bytes"
             )));
         }
-        let guard = self.replica.dir().guard(self.replica.dir().temp_path());
-        let receive =
-            crate::transport::snapshot::recv::receive(guard, &begin, &mut frames, self.chunk_timeout);
+        let dir = self.replica.dir();
+        let receiver = match partial.inspect(|_| self.peers.faults.hit(code_probe::SNAPSHOT_RESUMED)) {
+            Some(partial) => partial,
+            None => blocking(|| SnapshotReceiver::create(dir.guard(dir.temp_path()), begin))?,
+        };
         let data = tokio::select! {
-            data = receive => data?,
+            biased;
             () = self.stop.cancelled() => return Err(stopped_status("shut down")),
+            data = self.incoming_snapshot.receive(receiver, &mut frames, self.chunk_timeout) => data?,
         };
         let term_changes = blocking(|| self.replica.verify_snapshot(&data, &self.stop)).map_err(|error| {
             if self.stop.is_cancelled() {
@@ -264,7 +310,7 @@ impl GroupHandler {
         }
         if self.commit_from_log(vote, data.meta.last_log_id).await? {
             tracing::info!(replica = %self.replica.id(), "ignored a snapshot whose entries are in the log");
-            return Ok(pb::SnapshotReply { vote: begin.vote });
+            return Ok(vote);
         }
         let snapshot = Snapshot { meta: data.meta.clone(), snapshot: data };
         let response = self.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped_status)?;
@@ -278,7 +324,7 @@ impl GroupHandler {
                 "this node has received a snapshot of group {gid} with {bytes} bytes"
             );
         }
-        Ok(pb::SnapshotReply { vote: Some(convert::vote_to_pb(&response.vote)) })
+        Ok(response.vote)
     }
 
     /// Commits the log up to `last`, the last entry of a snapshot, if the log extends beyond that entry.

@@ -107,6 +107,7 @@ pub(crate) struct PeerState {
     pub spawner: Spawner,
     /// This node's wall clock, which bounds the terms in replies.
     pub clock: Arc<dyn flotilla_env::Clock>,
+    pub random: Arc<dyn flotilla_env::Random>,
     pub clocks: Arc<PeerClocks>,
     pub round_trips: RoundTrips,
     pub disks: Arc<PeerDisks>,

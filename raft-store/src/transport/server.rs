@@ -9,6 +9,7 @@ use flotilla_env::tls::{Certificate, Subject};
 use flotilla_proto::identity::{Rejection, check_protocol};
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::raft_service_server::{RaftService, RaftServiceServer};
+use flotilla_proto::raft_v1::snapshot_frame::Frame;
 use flotilla_types::{ClusterId, MemberId, NodeId, StateMachine};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -306,12 +307,16 @@ impl RaftService for RaftServer {
             ))
         })??;
         let first = first.and_then(|frame| frame.frame);
-        let Some(pb::snapshot_frame::Frame::Begin(mut begin)) = first else {
+        let is_query = matches!(first, Some(Frame::Query(_)));
+        let Some(Frame::Begin(mut begin) | Frame::Query(mut begin)) = first else {
             return Err(Status::invalid_argument("a snapshot must start with a begin frame"));
         };
         let recipient = self.resolve(begin.route.take(), certified)?;
         let vote = recipient.check_vote(begin.vote)?;
         validate::check_snapshot(&vote, &begin).map_err(|error| recipient.reject(&error))?;
+        if is_query {
+            return Ok(Response::new(recipient.handler.query_snapshot(&begin)));
+        }
         Ok(Response::new(recipient.handler.install_snapshot(begin, frames).await?))
     }
 }

@@ -19,21 +19,34 @@ pub(crate) struct SnapshotProgress {
 struct SentSnapshot {
     /// The index of the last entry that the snapshot covers.
     index: u64,
-    installed: bool,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The member has not answered yet, and may be down.
+    Connecting,
+    /// The transfer is in flight, or is interrupted and may be resumed.
+    Sending,
+    Installed,
 }
 
 /// A snapshot transfer in flight. Dropping it without `mark_installed` records the transfer as failed.
 pub(crate) struct TransferGuard<'a>(&'a SnapshotProgress, MemberId);
 
 impl TransferGuard<'_> {
+    pub fn mark_sending(&self) {
+        self.0.snapshots.lock().entry(self.1).and_modify(|sent| sent.phase = Phase::Sending);
+    }
+
     pub fn mark_installed(self) {
-        self.0.snapshots.lock().entry(self.1).and_modify(|sent| sent.installed = true);
+        self.0.snapshots.lock().entry(self.1).and_modify(|sent| sent.phase = Phase::Installed);
     }
 }
 
 impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
-        self.0.snapshots.lock().retain(|member, sent| *member != self.1 || sent.installed);
+        self.0.snapshots.lock().retain(|member, sent| *member != self.1 || sent.phase == Phase::Installed);
     }
 }
 
@@ -41,20 +54,25 @@ impl SnapshotProgress {
     /// Records the start of a transfer to `member` of a snapshot that ends at `index`.
     pub fn start_transfer(&self, member: MemberId, index: u64) -> TransferGuard<'_> {
         self.abandoned.lock().remove(&member);
-        self.snapshots.lock().insert(member, SentSnapshot { index, installed: false });
+        self.snapshots.lock().insert(member, SentSnapshot { index, phase: Phase::Connecting });
         TransferGuard(self, member)
     }
 
-    /// Returns whether a snapshot transfer to `member` is in flight.
+    /// Returns whether a snapshot transfer to `member` is in flight or may be resumed.
     pub fn is_sending(&self, member: MemberId) -> bool {
-        self.snapshots.lock().get(&member).is_some_and(|sent| !sent.installed)
+        self.snapshots.lock().get(&member).is_some_and(|sent| sent.phase == Phase::Sending)
+    }
+
+    /// Returns whether `member` has installed a snapshot and may still be catching up from the log after it.
+    pub fn has_installed(&self, member: MemberId) -> bool {
+        self.snapshots.lock().get(&member).is_some_and(|sent| sent.phase == Phase::Installed)
     }
 
     /// Returns the last index of the snapshot sent to each member. First forgets members that have installed
     /// their snapshot and for which `is_lagging` is false.
     pub fn snapshot_indexes(&self, is_lagging: impl Fn(MemberId) -> bool) -> BTreeMap<MemberId, u64> {
         let mut snapshots = self.snapshots.lock();
-        snapshots.retain(|member, sent| !sent.installed || is_lagging(*member));
+        snapshots.retain(|member, sent| sent.phase != Phase::Installed || is_lagging(*member));
         snapshots.iter().map(|(member, sent)| (*member, sent.index)).collect()
     }
 
@@ -85,7 +103,9 @@ mod tests {
         drop(snapshot_progress.start_transfer(MEMBER, 10));
         assert_eq!(index(true), None);
         let transfer = snapshot_progress.start_transfer(MEMBER, 10);
-        assert_eq!((index(false), snapshot_progress.is_sending(MEMBER)), (Some(10), true));
+        assert_eq!((index(false), snapshot_progress.is_sending(MEMBER)), (Some(10), false));
+        transfer.mark_sending();
+        assert!(snapshot_progress.is_sending(MEMBER));
         transfer.mark_installed();
         assert_eq!([true, false, true].map(index), [Some(10), None, None]);
     }

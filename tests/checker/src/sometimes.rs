@@ -21,12 +21,13 @@ const fn sometimes(name: &'static str, description: &'static str) -> SometimesAs
 }
 
 /// All sometimes-assertions.
-pub const ALL: [SometimesAssertion; 80] = [
+pub const ALL: [SometimesAssertion; 81] = [
     sometimes("elections", "a group elected a leader after its first one"),
     sometimes("group_woken", "a group hibernated and was woken"),
     sometimes("hibernation_lost_quorum", "a hibernating leader lost contact with its quorum"),
     sometimes("snapshots_built", "a replica built a snapshot"),
     sometimes("snapshots_installed", "a replica installed a snapshot from its leader"),
+    sometimes("snapshot_resumed", "an interrupted snapshot transfer was resumed"),
     sometimes("moves", "a shard moved to another group"),
     sometimes("ssts_ingested", "a replica ingested rows of a moving shard as an SST"),
     sometimes("steps_pipelined", "a chunk was proposed while the previous one was being committed"),

@@ -2,7 +2,25 @@
 //!
 //! The leader sends a begin frame that lists the files, then each file's chunks in order, then an end frame.
 //! The follower writes them to a temporary directory, verifies the checkpoint, installs it, and only then
-//! replies. A failed transfer is not resumed; it restarts from the beginning.
+//! replies.
+//!
+//! # Resuming
+//!
+//! Before each stream, the leader asks how many bytes the follower has, and it sends only the rest. After an
+//! interruption, both ends wait for [`RESUME_TIMEOUT`]: the leader keeps the checkpoint and the log after it,
+//! and the follower keeps its files. The leader never changes the checkpoint within a transfer, and the
+//! follower continues only a stream with the same begin frame, which has a random id. Files of different
+//! checkpoints therefore never mix. If the follower has nothing, for example after a restart, the transfer
+//! fails and openraft starts another with the latest snapshot.
+//!
+//! Resuming does not wait for a cluster version, because the query is a handshake and nothing is stored
+//! across a restart. A follower of release 0.1.0 rejects the query, and is then sent every byte and no
+//! id. A leader of that release sends no id, so the follower keeps nothing for it.
+
+use std::time::Duration;
 
 pub(crate) mod recv;
 pub(crate) mod send;
+
+/// For how long an interrupted transfer waits for the other end.
+pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(60);

@@ -19,7 +19,9 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{RPCTypes, StorageError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tonic::Code;
 
+use super::RESUME_TIMEOUT;
 use crate::blocking::blocking;
 use crate::convert;
 use crate::files::{File, OpenMode};
@@ -30,6 +32,10 @@ use crate::transport::window::Window;
 use flotilla_env::RateLimiter;
 
 const CHUNK_BYTES: u64 = 512 * 1024;
+/// The delay between the queries of an interrupted transfer.
+const RESUME_DELAY: Duration = Duration::from_millis(200);
+/// A transfer fails after this many consecutive streams of which the follower has kept nothing.
+const STREAMS_WITHOUT_PROGRESS_MAX: u32 = 10;
 /// The longest wait for one round trip of the [`Pacer`].
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 /// The assumed minimum rate at which a follower verifies a snapshot before installing it. Extends the install
@@ -46,8 +52,8 @@ pub(crate) async fn send(
     snapshot: SnapshotHandle,
 ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
     let started = Instant::now();
-    let progress = Arc::new(TransferProgress::default());
-    let result = send_frames(peer_client, vote, snapshot, progress.clone()).await;
+    let mut transfer = Transfer::new(peer_client, vote, snapshot).map_err(|error| storage_error(&error))?;
+    let result = transfer.run().await.map(SnapshotResponse::new);
     let gid = peer_client.peers.local.gid.get();
     let peer = peer_client.peer.node.get();
     let seconds = started.elapsed().as_secs_f64();
@@ -60,7 +66,7 @@ pub(crate) async fn send(
         ),
         Ok(_) => {}
         // A peer that is down has been logged as unreachable, and is tried again many times.
-        Err(StreamingError::Unreachable(_)) if progress.last_frame_at.lock().is_none() => {}
+        Err(StreamingError::Unreachable(_)) if transfer.position.is_none() => {}
         Err(error) => tracing::warn!(
             event = "snapshot_failed",
             gid,
@@ -71,51 +77,151 @@ pub(crate) async fn send(
     result
 }
 
-async fn send_frames(
-    peer_client: &PeerClient,
-    vote: Vote,
+/// The transfer of one checkpoint to one follower, in as many streams as it takes.
+struct Transfer<'a> {
+    peer_client: &'a PeerClient,
     snapshot: SnapshotHandle,
-    progress: Arc<TransferProgress>,
-) -> Result<SnapshotResponse<C>, StreamingError<C>> {
-    let storage_error = |error: io::Error| StorageError::read_snapshot(None, C::err_from_error(&error));
-    let files = snapshot.files().map_err(storage_error)?;
-    let begin = pb::SnapshotBegin {
-        route: Some(peer_client.route().into()),
-        vote: Some(convert::vote_to_pb(&vote)),
-        meta: Some(convert::snapshot_meta_to_pb(&snapshot.meta)),
-        files: files
-            .iter()
-            .map(|(name, bytes)| pb::SnapshotFile { name: name.clone(), bytes: *bytes })
-            .collect(),
-    };
-    let faults = peer_client.peers.faults.clone();
-    let snapshot_progress = &peer_client.peers.snapshot_progress;
-    let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
-    let mut client = peer_client.client(ConnectionClass::Bulk)?;
-    let pacer = Pacer { client: client.clone(), window: Window::default(), sent_bytes: 0 };
-    let reader =
-        ChunkReader { snapshot, files, file: 0, offset: 0, open_file: None, faults, pacer, prepaid_bytes: 0 };
-    let transfer = snapshot_progress.start_transfer(peer_client.target, index);
-    let install_timeout = Duration::from_millis(peer_client.timings().snapshot_install_ms_max)
-        + Duration::from_secs(reader.bytes() / VERIFY_BYTES_PER_SECOND);
-    let frames = frames(reader, begin, progress.clone(), peer_client.peers.snapshot_limiter.clone());
-    let stalled = wait_for_stall(peer_client, &progress, install_timeout);
-    let sending: BoxFuture<'static, _> = Box::pin(async move { client.install_snapshot(frames).await });
-    let sent = tokio::select! {
-        sent = sending => sent,
-        timeout = stalled => return Err(timeout),
-    };
-    if let Some(error) = progress.read_error.lock().take() {
-        return Err(storage_error(error).into());
+    files: Vec<(String, u64)>,
+    begin: pb::SnapshotBegin,
+    /// The byte at which the latest stream started. `None` before the first stream.
+    position: Option<u64>,
+}
+
+impl<'a> Transfer<'a> {
+    fn new(peer_client: &'a PeerClient, vote: Vote, snapshot: SnapshotHandle) -> io::Result<Self> {
+        let files = snapshot.files()?;
+        let begin = pb::SnapshotBegin {
+            route: Some(peer_client.route().into()),
+            vote: Some(convert::vote_to_pb(&vote)),
+            meta: Some(convert::snapshot_meta_to_pb(&snapshot.meta)),
+            files: files
+                .iter()
+                .map(|(name, bytes)| pb::SnapshotFile { name: name.clone(), bytes: *bytes })
+                .collect(),
+            transfer_id: peer_client.peers.random.next_u64().max(1),
+        };
+        Ok(Self { peer_client, snapshot, files, begin, position: None })
     }
-    if sent.as_ref().is_err_and(|status| status.code() == tonic::Code::DataLoss) {
-        snapshot_progress.rejected_as_corrupt.notify_one();
+
+    fn install_timeout(&self) -> Duration {
+        let bytes: u64 = self.files.iter().map(|(_, bytes)| bytes).sum();
+        Duration::from_millis(self.peer_client.timings().snapshot_install_ms_max)
+            + Duration::from_secs(bytes / VERIFY_BYTES_PER_SECOND)
     }
-    let reply = sent.map_err(|status| rpc_error(&status))?.into_inner();
-    let vote = reply.vote.ok_or_else(|| network_error("a snapshot reply without a vote"))?;
-    crate::transport::validate::check_term(vote.term, &*peer_client.peers.clock).map_err(network_error)?;
-    transfer.mark_installed();
-    Ok(SnapshotResponse::new(convert::vote_from_pb(&vote)))
+
+    /// Sends streams until the follower has installed the snapshot, and returns its vote.
+    ///
+    /// Fails if the follower has kept nothing, is silent for [`RESUME_TIMEOUT`], stays busy for the install
+    /// timeout, makes no progress, or is abandoned by log retention. The retries cannot be left to openraft,
+    /// which would use its latest snapshot for each.
+    async fn run(&mut self) -> Result<Vote, StreamingError<C>> {
+        let PeerClient { peers, target, .. } = self.peer_client;
+        let index = self.snapshot.meta.last_log_id.map_or(0, |id| id.index);
+        let guard = peers.snapshot_progress.start_transfer(*target, index);
+        let mut error = StreamingError::from(network_error("another snapshot is being received"));
+        let mut answered_at = Instant::now();
+        let mut streamed_at = Instant::now();
+        let mut streams_without_progress = 0;
+        let vote = loop {
+            match self.query().await {
+                Ok(pb::SnapshotReply { vote: Some(vote), .. }) => break vote,
+                Ok(reply) if reply.is_busy => answered_at = Instant::now(),
+                Ok(reply) if reply.received_bytes == 0 && self.position.is_some() => return Err(error),
+                Ok(pb::SnapshotReply { received_bytes, .. }) => {
+                    guard.mark_sending();
+                    let has_advanced = self.position.replace(received_bytes) < Some(received_bytes);
+                    streams_without_progress = if has_advanced { 0 } else { streams_without_progress + 1 };
+                    error = match self.stream_from(received_bytes).await {
+                        Ok(vote) => break vote,
+                        Err(error @ StreamingError::StorageError(_)) => return Err(error),
+                        Err(error) => error,
+                    };
+                    streamed_at = Instant::now();
+                    answered_at = streamed_at;
+                }
+                Err(query_error) => error = query_error,
+            }
+            if !peers.snapshot_progress.is_sending(*target)
+                || answered_at.elapsed() >= RESUME_TIMEOUT
+                || streamed_at.elapsed() >= self.install_timeout()
+                || streams_without_progress > STREAMS_WITHOUT_PROGRESS_MAX
+            {
+                return Err(error);
+            }
+            tokio::time::sleep(RESUME_DELAY).await;
+            let quorum = tokio::time::timeout(RESUME_TIMEOUT, peers.quorum.clone().wait_until_resumed());
+            if quorum.await.is_err() {
+                return Err(error);
+            }
+        };
+        crate::transport::validate::check_term(vote.term, &*peers.clock).map_err(network_error)?;
+        guard.mark_installed();
+        Ok(convert::vote_from_pb(&vote))
+    }
+
+    /// Asks the follower how much of the snapshot it has.
+    async fn query(&mut self) -> Result<pb::SnapshotReply, StreamingError<C>> {
+        let mut client = self.peer_client.client(ConnectionClass::Bulk)?;
+        let frames = stream::iter([pb::SnapshotFrame { frame: Some(Frame::Query(self.begin.clone())) }]);
+        let call: BoxFuture<'static, _> = Box::pin(async move { client.install_snapshot(frames).await });
+        let timeout = Duration::from_millis(self.peer_client.timings().snapshot_chunk_ms_max);
+        match tokio::time::timeout(timeout, call).await {
+            Ok(Ok(reply)) => Ok(reply.into_inner()),
+            // A follower of release 0.1.0 refuses fields that it does not know. An id of 0 is not encoded.
+            Ok(Err(status)) if status.code() == Code::InvalidArgument => {
+                self.begin.transfer_id = 0;
+                Ok(pb::SnapshotReply::default())
+            }
+            Ok(Err(status)) => Err(rpc_error(&status).into()),
+            Err(_) => Err(self.peer_client.timeout_error(RPCTypes::InstallSnapshot, timeout).into()),
+        }
+    }
+
+    /// Sends all but the first `position` bytes in one stream, and returns the vote in the reply.
+    async fn stream_from(&self, position: u64) -> Result<pb::Vote, StreamingError<C>> {
+        let peers = &self.peer_client.peers;
+        if position > 0 {
+            let gid = peers.local.gid.get();
+            let peer = self.peer_client.peer.node.get();
+            tracing::info!(
+                event = "snapshot_resumed",
+                gid,
+                peer,
+                "resuming the snapshot of group {gid} for node {peer}, which has {position} bytes of it"
+            );
+        }
+        let mut client = self.peer_client.client(ConnectionClass::Bulk)?;
+        let reader = ChunkReader {
+            snapshot: self.snapshot.clone(),
+            files: self.files.clone(),
+            file: 0,
+            offset: position,
+            open_file: None,
+            faults: peers.faults.clone(),
+            pacer: Pacer { client: client.clone(), window: Window::default(), sent_bytes: 0 },
+            prepaid_bytes: 0,
+        };
+        let progress = Arc::new(TransferProgress::default());
+        let frames = frames(reader, self.begin.clone(), progress.clone(), peers.snapshot_limiter.clone());
+        let sending: BoxFuture<'static, _> = Box::pin(async move { client.install_snapshot(frames).await });
+        let stalled = wait_for_stall(self.peer_client, &progress, self.install_timeout());
+        let sent = tokio::select! {
+            sent = sending => sent,
+            timeout = stalled => return Err(timeout),
+        };
+        if let Some(error) = progress.read_error.lock().take() {
+            return Err(storage_error(&error));
+        }
+        if sent.as_ref().is_err_and(|status| status.code() == Code::DataLoss) {
+            peers.snapshot_progress.rejected_as_corrupt.notify_one();
+        }
+        let reply = sent.map_err(|status| rpc_error(&status))?.into_inner();
+        Ok(reply.vote.ok_or_else(|| network_error("a snapshot reply without a vote"))?)
+    }
+}
+
+fn storage_error(error: &io::Error) -> StreamingError<C> {
+    StorageError::read_snapshot(None, C::err_from_error(error)).into()
 }
 
 /// State shared between the frame stream and the task that waits for the transfer.
@@ -133,7 +239,7 @@ impl TransferProgress {
     }
 }
 
-/// Returns an error once the transfer must be aborted: the follower accepted no frame within the chunk
+/// Returns an error once the stream must be aborted: the follower accepted no frame within the chunk
 /// timeout, did not finish installing within `install_timeout`, or was abandoned by log retention.
 async fn wait_for_stall(
     peer_client: &PeerClient,
@@ -165,6 +271,7 @@ struct ChunkReader {
     snapshot: SnapshotHandle,
     files: Vec<(String, u64)>,
     file: usize,
+    /// The position of the next chunk, counted from the start of `file`. It may lie in a later file.
     offset: u64,
     open_file: Option<Box<dyn File>>,
     faults: Failpoints,
@@ -231,6 +338,9 @@ fn frames(
             }
             let (frame, mut state) = match state {
                 SendState::Begin(reader, begin) => (Frame::Begin(*begin), SendState::Chunks(reader)),
+                SendState::Chunks(reader) if reader.faults.fires(failpoint::INTERRUPTED_SNAPSHOT) => {
+                    return None;
+                }
                 SendState::Chunks(mut reader) => match blocking(|| reader.next_chunk()) {
                     Ok(Some(chunk)) => (Frame::Chunk(chunk), SendState::Chunks(reader)),
                     Ok(None) => (Frame::End(pb::SnapshotEnd { bytes: reader.bytes() }), SendState::Done),
@@ -265,9 +375,11 @@ impl ChunkReader {
     }
 
     fn next_chunk(&mut self) -> io::Result<Option<pb::SnapshotChunk>> {
-        while self.files.get(self.file).is_some_and(|(_, bytes)| self.offset >= *bytes) {
+        while let Some((_, bytes)) = self.files.get(self.file)
+            && self.offset >= *bytes
+        {
             self.file += 1;
-            self.offset = 0;
+            self.offset -= bytes;
             self.open_file = None;
         }
         let Some((name, bytes)) = self.files.get(self.file) else { return Ok(None) };

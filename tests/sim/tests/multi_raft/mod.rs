@@ -10,3 +10,4 @@ mod hibernation;
 mod leader_checks;
 mod one_way_links;
 mod shared_streams;
+mod snapshots;
