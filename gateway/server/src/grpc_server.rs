@@ -40,7 +40,7 @@ const TOO_MANY_CALLS: &str = "the node has too many open calls for its memory li
 /// request that waits for memory.
 const FULL_WINDOWS_LIMIT_BYTES: usize = 2 << 30;
 
-/// Binds `address` on the network of `env`. Port 0 selects a free port. TCP connections share `quota`.
+/// Binds `address` on the network of `env`. Port 0 selects a free port. All connections share `quota`.
 ///
 /// # Errors
 /// Returns [`NetworkError::Listen`] if the address cannot be bound.
@@ -51,7 +51,7 @@ pub async fn bind(
     quota: Arc<NodeQuota>,
 ) -> Result<Box<dyn Listener>, NetworkError> {
     if let Some(listener) = env.network.listen_simulated(address).await? {
-        return Ok(Box::new(SimulatedListener(listener)));
+        return Ok(Box::new(SimulatedListener { listener, quota }));
     }
     let fail = |source| NetworkError::Listen { address, source };
     let socket = TcpListener::bind(address).await.map_err(fail)?;
@@ -63,23 +63,26 @@ pub async fn bind(
 #[derive(Clone)]
 pub(crate) struct Simulated;
 
-/// A listener on a simulated network. It knows no connections, so each request gets a quota of its own.
-/// The node's limits on watches and relayed calls therefore do not apply to it.
-struct SimulatedListener(Box<dyn Listener>);
+/// A listener on a simulated network. It knows no connections, so each request counts as one.
+struct SimulatedListener {
+    listener: Box<dyn Listener>,
+    quota: Arc<NodeQuota>,
+}
 
 #[tonic::async_trait]
 impl Listener for SimulatedListener {
     fn address(&self) -> SocketAddr {
-        self.0.address()
+        self.listener.address()
     }
 
     async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
-        let add_extensions = MapRequestLayer::new(|mut request: axum::extract::Request| {
+        let SimulatedListener { listener, quota } = *self;
+        let add_extensions = MapRequestLayer::new(move |mut request: axum::extract::Request| {
             request.extensions_mut().insert(Simulated);
-            request.extensions_mut().insert(ClientQuota::standalone());
+            request.extensions_mut().insert(quota.connect());
             request
         });
-        self.0.serve(routes.into_axum_router().layer(add_extensions).into(), stop).await
+        listener.serve(routes.into_axum_router().layer(add_extensions).into(), stop).await
     }
 }
 
