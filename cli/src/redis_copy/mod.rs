@@ -13,12 +13,12 @@ mod writer;
 
 use anyhow::Result;
 use bytes::Bytes;
+use flotilla_dump::escape;
 
 pub use self::connection::Connection;
 pub use self::reader::Reader;
 pub use self::writer::Writer;
 use crate::lines::RedisCommand;
-use flotilla_dump::escape;
 
 /// The receiver of a [`Reader`]'s commands.
 pub trait Sink {

@@ -9,7 +9,7 @@
 //! | The keys of a single batch expire | Pause their clocks, which also delays their readers. |
 //! | A script needs other keys as time passes | Run it on a [`Forecast`](super::forecast::Forecast). |
 //!
-//! The *lead* of a forecast is how far it looks ahead.
+//! The *horizon* of a forecast is how far it looks ahead.
 
 use std::time::Duration;
 
