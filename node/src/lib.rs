@@ -28,6 +28,7 @@ pub use flotilla_node_data::controller::topology::{
 };
 pub use flotilla_node_data::error::{NodeError, error_chain};
 pub use flotilla_node_data::limits::{OpenFilesError, by_name as budgets};
+pub use flotilla_node_data::load;
 pub use flotilla_node_data::options::{NodeOptions, NodeSettings, OptionsError, PEER_PORT_OFFSET};
 pub use flotilla_node_data::replica::Replicas;
 pub use node::Node;

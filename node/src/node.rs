@@ -17,6 +17,7 @@ use flotilla_node_data::controller::topology::check_cluster_version;
 use flotilla_node_data::error::NodeError;
 use flotilla_node_data::kv::command_handler::CommandHandler;
 use flotilla_node_data::limits;
+use flotilla_node_data::load::LoadTracker;
 use flotilla_node_data::options::{NodeIdentity, NodeOptions};
 use flotilla_node_data::replica::Replicas;
 use flotilla_proto::bootstrap_v1::InitResponse;
@@ -261,6 +262,11 @@ impl Node {
     /// Returns a handler of commands that acts for no caller, and therefore has no rights.
     pub fn commands(&self) -> CommandHandler {
         self.servers.commands()
+    }
+
+    /// Returns the load of the node's shards.
+    pub fn loads(&self) -> &LoadTracker {
+        &self.context.loads
     }
 
     /// Returns the replicas that the node hosts.

@@ -67,7 +67,7 @@ pub struct NodeContext {
     pub access: Access,
     /// Divides the node's resources among its connections and users.
     pub quota: Arc<NodeQuota>,
-    /// The request rate of each shard.
+    /// The load of each shard.
     pub loads: LoadTracker,
     /// The recent CPU use of the process.
     pub cpu: CpuUsage,

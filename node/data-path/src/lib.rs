@@ -28,7 +28,7 @@
 //! | [`controller`] | the client of the controller, and the caches of its state |
 //! | [`disk`] | watches the free space, reclaims the space of deleted data, scrubs, detects stalls |
 //! | [`status`] | the node's status and readiness |
-//! | [`load`] | measures the request rate of each shard |
+//! | [`load`] | measures the load and the busiest keys of each shard, and the CPU use |
 //! | [`links`] | finds broken links to other nodes, and relays calls around them |
 //! | [`backup_rows`] | the loops over rows of backups and restores, which must be optimised |
 //! | `clock` | reports clock jumps and resets the shards' time |

@@ -223,6 +223,12 @@ impl ShardKv {
         !self.group.lost_quorum && self.shards.get(shard).is_some_and(ShardState::is_serving)
     }
 
+    /// Returns the shards that the group [serves](Self::serves).
+    pub fn served_shards(&self) -> impl Iterator<Item = ShardId> {
+        let served = self.shards.iter().filter(|(_, state)| state.is_serving() && !self.group.lost_quorum);
+        served.map(|(shard, _)| shard)
+    }
+
     /// Returns the intents and decisions of `shard`, if it has any and the group serves it. A sealed shard
     /// keeps them for the final chunk, but the target may have resolved them since.
     pub(crate) fn served_txns(&self, shard: ShardId) -> Option<&OpenTxns> {

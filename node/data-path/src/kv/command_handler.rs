@@ -25,7 +25,6 @@ use super::parked::{ParkState, ParkedRequests, wait_for_thaw};
 use super::reply::{denied, invalid, timed_out, wrong_leader};
 use super::test_hooks::TestHooks;
 use crate::NodeContext;
-use crate::load::OpClass;
 
 /// The timeout of a request that does not set one.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
@@ -204,8 +203,8 @@ impl CommandHandler {
         }
     }
 
-    /// Authorises and validates a command, finds its replica and shard, and counts it towards the shard's
-    /// load. The caller reads the clock, so that the commands of one message share a reading.
+    /// Authorises and validates a command, and finds its replica and shard. The caller reads the clock, so
+    /// that the commands of one message share a reading.
     pub(super) fn route(
         &self,
         tag: u64,
@@ -249,7 +248,7 @@ impl CommandHandler {
         let deadline = now + timeout(timeout_ms);
         let reply = None;
         let version_before = None;
-        let routed = RoutedCommand {
+        Ok(RoutedCommand {
             tag,
             group,
             shard,
@@ -264,9 +263,7 @@ impl CommandHandler {
             deadline,
             reply,
             version_before,
-        };
-        self.context.loads.record_op(shard, if routed.is_write() { OpClass::Write } else { OpClass::Read });
-        Ok(routed)
+        })
     }
 
     /// Executes a routed command on its own, until it has a final reply or its deadline passes.

@@ -1,14 +1,15 @@
 //! The read path: point reads and scans, linearizable unless the client asks for a stale read.
 
+use bytes::Bytes;
 use flotilla_proto::kv_v1::{Code, Consistency, Contender, Get, Reply, ScanPage};
 use flotilla_raft_store::Group;
 use flotilla_server::auth::Permission;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::txn::LockConflict;
 use flotilla_shardkv::api::{LockMode, Query, QueryResult, ScanQuery};
-use flotilla_types::GroupId;
 use flotilla_types::keys::is_reserved;
 use flotilla_types::shares::Account;
+use flotilla_types::{GroupId, shard_of_key};
 use tokio::time::Instant;
 
 use super::command_handler::{CommandHandler, RoutedCommand, WAIT_TENTHS, timeout};
@@ -16,17 +17,22 @@ use super::expiry::DueKeys;
 use super::lock_queue::hide_key_locked;
 use super::reply::{denied, read_refusal};
 use crate::code_probe;
-use crate::load::OpClass;
+use crate::load::counters::Access;
 
 impl CommandHandler {
     pub(super) async fn get(&self, routed: &RoutedCommand, get: &Get) -> Reply {
         let query = |now_ms, locks| Query::Get { shard: routed.shard, key: get.key.clone(), now_ms, locks };
-        match self
-            .read_unlocked(&routed.group, routed.contender(), query, routed.consistency, || {
-                routed.wait_deadline()
-            })
-            .await
+        let wait_deadline = || routed.wait_deadline();
+        let result = self
+            .read_unlocked(&routed.group, routed.contender(), query, routed.consistency, wait_deadline)
+            .await;
+        if let Ok(QueryResult::Reply(reply)) = &result
+            && reply.is_outcome()
         {
+            let bytes = reply.value.as_ref().map_or(0, Bytes::len);
+            self.context.loads.counters.record_op(routed.shard, &get.key, Access::Read, bytes);
+        }
+        match result {
             Ok(QueryResult::Reply(reply)) if !get.any_type && reply.value_type().is_collection() => {
                 Reply { gid: reply.gid, ..reply.value_type().refuse_unless_string().unwrap_or_default() }
             }
@@ -62,13 +68,13 @@ impl CommandHandler {
             scan.end = scan.start.clone();
         }
         let group = self.group(gid)?;
-        scan.shards.iter().for_each(|shard| self.context.loads.record_op(*shard, OpClass::Read));
         let query = |now_ms, locks| Query::Scan { scan: ScanQuery { locks, ..scan.clone() }, now_ms };
         let wait_deadline = Instant::now() + timeout(timeout_ms) * WAIT_TENTHS / 10;
         let contender = Contender { holder: None, account: self.caller.account(), age_ms: 0, timeout_ms };
         let read = self.read_unlocked(&group, contender, query, consistency, || wait_deadline);
         match tokio::time::timeout(timeout(timeout_ms), read).await {
             Ok(Ok(QueryResult::Page(mut page))) => {
+                self.record_scan(&scan, &page);
                 for row in page.rows.iter_mut().filter(|row| row.value.len() > self.value_bytes_max) {
                     row.omitted_bytes = std::mem::take(&mut row.value).len() as u64;
                 }
@@ -80,6 +86,16 @@ impl CommandHandler {
                 let message = format!("the scan of group {gid} timed out");
                 Err(Reply { gid: gid.get(), ..Reply::refused(Code::Timeout, message) })
             }
+        }
+    }
+
+    fn record_scan(&self, scan: &ScanQuery, page: &ScanPage) {
+        let counters = &self.context.loads.counters;
+        let shards = self.context.topology.shard_count().max(1);
+        let requested = scan.shards.iter().copied();
+        counters.record_page(requested.filter(|shard| page.omitted_shards.binary_search(shard).is_err()));
+        for row in &page.rows {
+            counters.record_op(shard_of_key(&row.key, shards), &row.key, Access::Row, row.value.len());
         }
     }
 

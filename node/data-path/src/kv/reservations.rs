@@ -50,6 +50,7 @@ use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, RoutedCommand, timeout};
 use super::lock_queue::Ticket;
 use super::reply::{commit, invalid, wrong_leader};
+use crate::load::counters::Access;
 
 /// The bounds of a lease. The longest covers one run of a script.
 const LEASE_MIN: Duration = Duration::from_millis(250);
@@ -422,6 +423,10 @@ impl CommandHandler {
         }
         let group = self.group(gid)?;
         let omitted_shards = self.retain_served(&group, &mut request.keys)?;
+        for key in &request.keys {
+            let shard = shard_of_key(key, self.context.topology.shard_count());
+            self.context.loads.counters.record_work(shard, Access::Read, key.len());
+        }
         if request.advance_to_ms != 0 && !request.pauses_clock {
             Box::pin(self.release_expiring_keys(&group, holder, &request)).await;
             return Ok(ReserveResponse { omitted_shards, ..ReserveResponse::default() });

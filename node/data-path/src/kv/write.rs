@@ -22,6 +22,7 @@ use super::lock_queue::hide_key_locked;
 use super::quota::with_counted_reply;
 use super::reply::{applied_reply, propose_refusal, timed_out};
 use super::shares::charge_write;
+use crate::load::counters::{Access, value_bytes};
 
 /// The most comparisons and operations of a transaction that joins a batch.
 const BATCHED_TXN_OPS_MAX: usize = 32;
@@ -83,6 +84,7 @@ impl CommandHandler {
         let mut commands = Vec::with_capacity(writes.len());
         let mut charges = Vec::new();
         let machine = group.machine();
+        let is_leader = group.is_leader();
         let disk_full = crate::disk::write_refusal(&group);
         let reservations = self.context.transactions.reservations();
         for routed in writes.iter_mut() {
@@ -99,6 +101,10 @@ impl CommandHandler {
             }
             self.hooks.before_propose(routed);
             if routed.reply.is_none() {
+                // Under overload, many writes time out before they are applied. They must count too.
+                if is_leader && machine.serves(routed.shard) {
+                    self.record_load(routed);
+                }
                 commands.push(Command { kind: Some(command::Kind::Write(write)) });
             }
         }
@@ -122,8 +128,17 @@ impl CommandHandler {
         }
     }
 
-    /// Reports an applied write to the test hooks and the log, and counts it towards the load and the expiry
-    /// rate of its shards.
+    fn record_load(&self, RoutedCommand { shard, op, .. }: &RoutedCommand) {
+        let counters = &self.context.loads.counters;
+        if let Some(OpKind::Txn(txn)) = &op.kind {
+            counters.record_txn(txn, self.context.topology.shard_count(), Access::Write);
+        } else if let Some(key) = op.key() {
+            counters.record_op(*shard, key, Access::Write, value_bytes(op));
+        }
+    }
+
+    /// Reports an applied write to the test hooks and the log, and counts it towards the expiry rate of its
+    /// shards.
     fn record_applied(&self, routed: &RoutedCommand, reply: &Reply, now_ms: u64) {
         self.hooks.on_applied(routed, reply);
         if reply.code() == Code::ReadOnly {
@@ -131,7 +146,10 @@ impl CommandHandler {
         }
         if reply.code() == Code::Ok || !reply.results.is_empty() {
             match &routed.op.kind {
-                Some(OpKind::Txn(txn)) => self.record_part(txn, Some(routed.shard)),
+                Some(OpKind::Txn(txn)) => {
+                    self.record_expiries(txn);
+                    self.record_results(&routed.group, txn, reply);
+                }
                 _ => self.context.expiry.record_write(routed.shard, &routed.op),
             }
         }

@@ -1,176 +1,149 @@
-//! Measures the request rate of each shard that this node leads, and reports it to the controller's leader.
+//! Measures the load of each shard that this node leads, and reports it to the controller's leader.
+//!
+//! The data path counts work where a replica does it, so a redirect counts nothing, and an attempt that
+//! ends in a conflict counts like one that succeeds. [`counters`] has the cost of each kind of work. Once a
+//! second, the counters are folded into moving averages. Only leaders report, so the stale reads that
+//! followers serve are missing from the reports.
+//!
+//! `busy_keys` samples the keys of the operations, and `cpu` measures the CPU use of the process.
 
+mod busy_keys;
+pub mod counters;
 mod cpu;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{GroupLoadReport, ReportLoadsRequest, ShardLoad};
-use flotilla_proto::kv_v1::{ShardPhase, ShardStatus};
-use flotilla_raft_store::ReplicaId;
+use flotilla_proto::kv_v1::ShardStatus;
+use flotilla_raft_store::{Group, ReplicaId};
+use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{Query, QueryResult};
-use flotilla_types::ShardId;
-use flotilla_types::limits::SHARDS_MAX;
+use flotilla_types::{ShardId, cluster_version};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
+use self::counters::{Counters, READ_COST, Totals};
 pub use self::cpu::CpuUsage;
 use crate::NodeContext;
 use crate::replica::HostedReplica;
 
-/// How often the operation counters are folded into the moving averages.
+/// How often the counters are folded into the moving averages.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of samples between two load reports.
 const SAMPLES_PER_REPORT: u32 = 5;
+/// The number of samples from which a shard that is new to this node has a rate.
+const SAMPLES_MIN: u32 = 3;
 /// The time constant of the exponentially weighted moving averages.
-const EWMA_WINDOW: Duration = Duration::from_secs(30);
+const EWMA_WINDOW: Duration = Duration::from_secs(15);
 
-/// The rate that an operation counts towards.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum OpClass {
-    /// It cannot change the shard.
-    Read,
-    /// It can change the shard.
-    Write,
+/// The counters and the average rates of each shard. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct LoadTracker {
+    /// The work that this node has done.
+    pub counters: Arc<Counters>,
+    averages: Arc<Mutex<Vec<Average>>>,
 }
 
-/// The operation counters and average rates of each shard. Cheap to clone.
-#[derive(Clone)]
-pub struct LoadTracker(Arc<Inner>);
-
-struct Inner {
-    counts: Vec<OpCounters>,
-    /// The length of the prefix of `counts` that is in use. Most clusters have far fewer than `SHARDS_MAX`
-    /// shards.
-    used: AtomicUsize,
-    total: AtomicU64,
-    rates: Mutex<Vec<OpRate>>,
+/// The average load of a shard.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub struct Rate {
+    /// The operations on keys per second.
+    pub ops: f64,
+    /// The cost per second, in reads of a small key.
+    pub cost: f64,
 }
 
-/// Operations on one shard since the last sample.
-#[derive(Default)]
-struct OpCounters {
-    reads: AtomicU64,
-    writes: AtomicU64,
-}
-
-/// The moving averages of one shard, in operations per second.
 #[derive(Clone, Copy, Default)]
-struct OpRate {
-    reads: f64,
+struct Average {
+    /// The shard's counters at the latest sample.
+    totals: Totals,
+    rate: Rate,
+    /// The write requests per second.
     writes: f64,
-    /// The write rate in the latest sample alone.
+    /// The same in the latest sample alone.
     latest_writes: f64,
-    /// The seconds for which the shard has been measured, or `None` if this node does not lead it.
-    age: Option<f64>,
+    /// The number of whole samples for which this node has led the shard, or `None` if it does not lead it.
+    samples: Option<u32>,
 }
 
-impl Default for LoadTracker {
-    fn default() -> Self {
-        let counts = (0..SHARDS_MAX).map(|_| OpCounters::default()).collect();
-        let rates = Mutex::new(vec![OpRate::default(); SHARDS_MAX as usize]);
-        Self(Arc::new(Inner { counts, used: AtomicUsize::new(0), total: AtomicU64::new(0), rates }))
+impl Average {
+    fn add_sample(&mut self, totals: Totals, seconds: f64, weight: f64, is_led: bool) {
+        self.samples = is_led.then(|| self.samples.map_or(0, |samples| samples.saturating_add(1)));
+        // Use the plain mean for a newly measured shard, so that its average does not ramp up from zero.
+        let weight = weight.max(1.0 / f64::from(self.samples.unwrap_or(0).max(1)));
+        let added = totals.since(self.totals);
+        self.totals = totals;
+        self.latest_writes = added.writes as f64 / seconds;
+        self.writes += (self.latest_writes - self.writes) * weight;
+        self.rate.ops += (added.ops as f64 / seconds - self.rate.ops) * weight;
+        self.rate.cost += (added.cost as f64 / READ_COST as f64 / seconds - self.rate.cost) * weight;
     }
-}
 
-impl Inner {
-    fn extend_used(&self, end: usize) {
-        // Every operation calls this, so avoid the atomic write when possible.
-        if self.used.load(Ordering::Relaxed) < end {
-            self.used.fetch_max(end, Ordering::AcqRel);
-        }
+    fn measured_rate(&self) -> Option<Rate> {
+        (self.samples >= Some(SAMPLES_MIN)).then_some(self.rate)
     }
 }
 
 impl LoadTracker {
-    /// Counts one operation on a shard. A scan page counts as one read.
-    pub fn record_op(&self, shard: ShardId, class: OpClass) {
-        self.0.total.fetch_add(1, Ordering::Relaxed);
-        let shard = shard.get() as usize;
-        if let Some(count) = self.0.counts.get(shard) {
-            self.0.extend_used(shard + 1);
-            let count = match class {
-                OpClass::Read => &count.reads,
-                OpClass::Write => &count.writes,
-            };
-            count.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    /// Returns the number of operations that this node has received since it started.
-    pub fn total_ops(&self) -> u64 {
-        self.0.total.load(Ordering::Relaxed)
-    }
-
-    /// Folds the counters into the averages and resets them. `elapsed` is the time since the last sample.
-    pub fn sample(&self, elapsed: Duration) {
+    /// Folds the counters into the averages. `elapsed` is the time since the last sample, and `led` are the
+    /// shards that this node leads now. Returns whether one of them has got its first rate.
+    fn sample(&self, elapsed: Duration, led: &BTreeSet<ShardId>) -> bool {
         let seconds = elapsed.as_secs_f64().max(0.001);
         let weight = 1.0 - (-seconds / EWMA_WINDOW.as_secs_f64()).exp();
-        let mut rates = self.0.rates.lock();
-        for (rate, count) in rates.iter_mut().zip(&self.0.counts).take(self.0.used.load(Ordering::Acquire)) {
-            let [reads, writes] =
-                [&count.reads, &count.writes].map(|count| count.swap(0, Ordering::Relaxed) as f64 / seconds);
-            let age = rate.age.unwrap_or(0.0) + seconds;
-            rate.age = rate.age.map(|_| age);
-            // Use the plain mean for a newly measured shard, so that its average does not ramp up from zero.
-            let weight = weight.max(seconds / age);
-            rate.reads += (reads - rate.reads) * weight;
-            rate.writes += (writes - rate.writes) * weight;
-            rate.latest_writes = writes;
+        let mut averages = self.averages.lock();
+        let led_end = led.last().map_or(0, |last| last.get() as usize + 1);
+        let len = averages.len().max(led_end).max(self.counters.used());
+        averages.resize(len, Average::default());
+        let mut ops = 0;
+        for (average, shard) in averages.iter_mut().zip((0..).map(ShardId)) {
+            let totals = self.counters.totals(shard);
+            ops += totals.since(average.totals).ops;
+            average.add_sample(totals, seconds, weight, led.contains(&shard));
         }
+        self.counters.busy_keys.set_rate(ops as f64 / seconds);
+        averages.iter().any(|average| average.samples == Some(SAMPLES_MIN))
     }
 
-    /// Sets the shards that this node leads. Measurement starts for new ones and stops for all others.
-    pub fn set_led_shards(&self, shards: &BTreeSet<u32>) {
-        self.0.extend_used(shards.last().map_or(0, |last| *last as usize + 1));
-        let used = self.0.used.load(Ordering::Acquire);
-        for (rate, shard) in self.0.rates.lock().iter_mut().zip(0..).take(used) {
-            rate.age = shards.contains(&shard).then(|| rate.age.unwrap_or(0.0));
-        }
+    fn average(&self, shard: ShardId) -> Average {
+        self.averages.lock().get(shard.get() as usize).copied().unwrap_or_default()
     }
 
-    fn shard_rate(&self, shard: ShardId) -> OpRate {
-        self.0.rates.lock().get(shard.get() as usize).copied().unwrap_or_default()
+    /// Returns the shard's average load, or `None` unless this node has led it for a few seconds.
+    pub fn rate(&self, shard: ShardId) -> Option<Rate> {
+        self.average(shard).measured_rate()
     }
 
-    /// Returns the shard's average operations per second, or `None` if it has not been measured for a full
-    /// sample.
-    pub fn rate(&self, shard: ShardId) -> Option<f64> {
-        let rate = self.shard_rate(shard);
-        rate.age.is_some_and(|age| age > 0.0).then_some(rate.reads + rate.writes)
-    }
-
-    /// Returns the [rate](Self::rate) of each shard that has one.
+    /// Returns the operations per second of each shard that has a [rate](Self::rate).
     pub fn rates(&self) -> BTreeMap<u32, f64> {
-        let shards = (0..).take(self.0.used.load(Ordering::Acquire));
-        shards.filter_map(|shard| Some((shard, self.rate(ShardId(shard))?))).collect()
+        let averages = self.averages.lock();
+        averages.iter().zip(0..).filter_map(|(it, shard)| Some((shard, it.measured_rate()?.ops))).collect()
     }
 
-    /// Returns the shard's writes per second: the latest sample or the average, whichever is higher.
+    /// Returns the requests per second that write the shard: the latest sample or the average, whichever is
+    /// higher.
     pub fn write_rate(&self, shard: ShardId) -> f64 {
-        let OpRate { writes, latest_writes, .. } = self.shard_rate(shard);
+        let Average { writes, latest_writes, .. } = self.average(shard);
         latest_writes.max(writes)
     }
 }
 
 /// Samples the counters and reports all groups that this node leads in one request. Runs until it stops.
 pub async fn report_loads(context: Arc<NodeContext>) {
-    let NodeContext { loads, cpu, replicas, controller, store, .. } = &*context;
+    let NodeContext { loads, cpu, controller, store, .. } = &*context;
     let mut last_sample = Instant::now();
     for tick in 1u32.. {
         sleep_until(store.aligned_deadline(SAMPLE_INTERVAL)).await;
         cpu.sample();
-        loads.sample(last_sample.elapsed());
+        let mut led = BTreeSet::new();
+        led_groups(&context).for_each(|(_, group)| led.extend(group.machine().served_shards()));
+        // The scheduler plans nothing while a shard has no rate, so a first one is reported at once.
+        let has_first_rate = loads.sample(last_sample.elapsed(), &led);
         last_sample = Instant::now();
-        if tick % SAMPLES_PER_REPORT == 0 {
-            let led: Vec<(ReplicaId, Vec<ShardStatus>)> =
-                replicas.all().into_iter().filter_map(led_shards).collect();
-            let groups: Vec<_> = led.iter().map(|(id, shards)| build_report(*id, shards, loads)).collect();
-            loads.set_led_shards(
-                &led.iter().flat_map(|(_, shards)| shards).map(|shard| shard.shard).collect(),
-            );
+        if has_first_rate || tick % SAMPLES_PER_REPORT == 0 {
+            let groups: Vec<_> =
+                led_groups(&context).filter_map(|(id, group)| build_report(&context, id, &group)).collect();
             if !groups.is_empty() {
                 // A lost report is not retried, because the next one replaces it.
                 drop(controller.report_loads(&ReportLoadsRequest { groups }).await);
@@ -179,88 +152,82 @@ pub async fn report_loads(context: Arc<NodeContext>) {
     }
 }
 
-/// Returns the group's shards, except those still being pulled, if this replica is its leader.
-fn led_shards((id, hosted): (ReplicaId, HostedReplica)) -> Option<(ReplicaId, Vec<ShardStatus>)> {
-    let HostedReplica::Shards(group) = hosted else { return None };
-    if !group.is_leader() {
-        return None;
-    }
-    let Ok(QueryResult::Status(status)) = group.read_local(Query::Status) else { return None };
-    let served = status.shards.into_iter().filter(|shard| shard.phase() != ShardPhase::Pulling);
-    Some((id, served.collect()))
+fn led_groups(context: &NodeContext) -> impl Iterator<Item = (ReplicaId, Group<ShardKv>)> {
+    context.replicas.all().into_iter().filter_map(|(id, hosted)| match hosted {
+        HostedReplica::Shards(group) if group.is_leader() => Some((id, group)),
+        _ => None,
+    })
 }
 
 /// Builds a group's load report. A shard without a measured rate is omitted until the next report.
-fn build_report(id: ReplicaId, shards: &[ShardStatus], loads: &LoadTracker) -> GroupLoadReport {
-    let measured = shards.iter().filter_map(|shard| Some((shard, loads.rate(ShardId(shard.shard))?)));
-    let shards = measured.map(|(shard, rate)| ShardLoad {
-        shard: shard.shard,
-        bytes: shard.bytes,
-        milli_ops: (rate * 1000.0) as u64,
-        milli_cost: 0,
-    });
-    GroupLoadReport { gid: id.gid.get(), incarnation: id.incarnation.get(), shards: shards.collect() }
+fn build_report(context: &NodeContext, id: ReplicaId, group: &Group<ShardKv>) -> Option<GroupLoadReport> {
+    let Ok(QueryResult::Status(status)) = group.read_local(Query::Status) else { return None };
+    // A controller of the first release refuses a report with a cost.
+    let has_cost = context.topology.current().config.cluster_version >= cluster_version::SECOND;
+    let machine = group.machine();
+    let load = |&ShardStatus { shard, bytes, .. }| {
+        let rate = context.loads.rate(ShardId(shard)).filter(|_| machine.serves(ShardId(shard)))?;
+        let milli_cost = if has_cost { (rate.cost * 1000.0) as u64 } else { 0 };
+        Some(ShardLoad { shard, bytes, milli_ops: (rate.ops * 1000.0) as u64, milli_cost })
+    };
+    let shards = status.shards.iter().filter_map(load).collect();
+    Some(GroupLoadReport { gid: id.gid.get(), incarnation: id.incarnation.get(), shards })
 }
 
 #[cfg(test)]
 mod tests {
+    use super::counters::Access;
     use super::*;
 
-    const SECOND: Duration = Duration::from_secs(1);
+    const SHARD: ShardId = ShardId(3);
 
-    fn simulate_writes(loads: &LoadTracker, shard: ShardId, seconds: u32, per_second: u32) {
-        for _ in 0..seconds {
-            (0..per_second).for_each(|_| loads.record_op(shard, OpClass::Write));
-            loads.sample(SECOND);
+    /// Writes to [`SHARD`] while this node leads `led`. Returns whether the last sample gave a first rate.
+    fn simulate_writes(loads: &LoadTracker, led: &[u32], seconds: u32, per_second: u32) -> bool {
+        let led = led.iter().copied().map(ShardId).collect();
+        (0..seconds).fold(false, |_, _| {
+            (0..per_second).for_each(|_| loads.counters.record_op(SHARD, b"", Access::Write, 0));
+            loads.sample(SAMPLE_INTERVAL, &led)
+        })
+    }
+
+    #[track_caller]
+    fn assert_ops(loads: &LoadTracker, expected: f64, tolerance: f64) {
+        let rate = loads.rate(SHARD);
+        assert!(rate.is_some_and(|it| (it.ops - expected).abs() < tolerance), "{rate:?}, not {expected}");
+    }
+
+    #[test]
+    fn average_follows_a_change_of_the_rate_within_half_a_minute() {
+        let loads = LoadTracker::default();
+        simulate_writes(&loads, &[3, 4], 60, 500);
+        assert_eq!(loads.rate(SHARD), Some(Rate { ops: 500.0, cost: 2000.0 }));
+        assert_eq!(loads.rates(), [(3, 500.0), (4, 0.0)].into());
+        simulate_writes(&loads, &[3, 4], 30, 0);
+        assert_ops(&loads, 0.0, 75.0);
+    }
+
+    #[test]
+    fn new_shard_has_a_rate_after_a_few_whole_samples() {
+        let loads = LoadTracker::default();
+        for per_second in [500, 20] {
+            simulate_writes(&loads, &[], 20, 100);
+            assert_eq!(loads.rate(SHARD), None);
+            // The shard arrives during this sample.
+            simulate_writes(&loads, &[3], 1, 7);
+            assert!(!simulate_writes(&loads, &[3], SAMPLES_MIN - 1, per_second));
+            assert_eq!(loads.rate(SHARD), None);
+            assert!(simulate_writes(&loads, &[3], 1, per_second));
+            assert_ops(&loads, per_second.into(), 0.1);
+            assert!(!simulate_writes(&loads, &[3], 1, per_second));
         }
     }
 
-    fn assert_near(rate: Option<f64>, expected: f64, tolerance: f64) {
-        assert!(rate.is_some_and(|rate| (rate - expected).abs() < tolerance), "{rate:?}, not {expected}");
-    }
-
     #[test]
-    fn average_converges_to_rate_and_decays() {
+    fn write_rate_ignores_reads_and_rises_at_once() {
         let loads = LoadTracker::default();
-        let shard = ShardId(3);
-        loads.set_led_shards(&[3, 4].into());
-        simulate_writes(&loads, shard, 200, 500);
-        assert_near(loads.rate(shard), 500.0, 5.0);
-        assert!((loads.write_rate(shard) - 500.0).abs() < 1.0);
-        assert_eq!((loads.rate(ShardId(4)), loads.total_ops()), (Some(0.0), 100_000));
-        simulate_writes(&loads, shard, 300, 0);
-        assert_near(loads.rate(shard), 0.0, 0.1);
-        loads.record_op(ShardId(SHARDS_MAX), OpClass::Write);
-    }
-
-    #[test]
-    fn rate_is_known_only_for_led_shards_after_one_sample() {
-        let loads = LoadTracker::default();
-        let shard = ShardId(3);
-        // Requests that arrive before this node leads the shard are redirected, and do not count.
-        simulate_writes(&loads, shard, 20, 100);
-        loads.set_led_shards(&[3].into());
-        assert_eq!(loads.rate(shard), None);
-        simulate_writes(&loads, shard, 1, 500);
-        assert_near(loads.rate(shard), 500.0, 1.0);
-        simulate_writes(&loads, shard, 9, 300);
-        assert_near(loads.rate(shard), 320.0, 15.0);
-        loads.set_led_shards(&BTreeSet::new());
-        simulate_writes(&loads, shard, 1, 500);
-        assert_eq!(loads.rate(shard), None);
-        loads.set_led_shards(&[3].into());
-        simulate_writes(&loads, shard, 1, 20);
-        assert_near(loads.rate(shard), 20.0, 1.0);
-    }
-
-    #[test]
-    fn reads_count_toward_rate_but_not_write_rate() {
-        let loads = LoadTracker::default();
-        let shard = ShardId(3);
-        loads.set_led_shards(&[3].into());
-        (0..990).for_each(|_| loads.record_op(shard, OpClass::Read));
-        simulate_writes(&loads, shard, 1, 10);
-        assert_near(loads.rate(shard), 1000.0, 0.1);
-        assert_near(Some(loads.write_rate(shard)), 10.0, 0.1);
+        simulate_writes(&loads, &[3], 60, 10);
+        (0..990).for_each(|_| loads.counters.record_op(SHARD, b"", Access::Read, 0));
+        simulate_writes(&loads, &[3], 1, 300);
+        assert!((loads.write_rate(SHARD) - 300.0).abs() < 0.1);
     }
 }

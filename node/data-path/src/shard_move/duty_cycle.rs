@@ -29,8 +29,8 @@ pub enum ClientTraffic {
 pub struct DutyCycle {
     /// When work on the current chunk began.
     resumed_at: Option<Instant>,
-    /// The number of client operations that this node had received by then.
-    local_ops: Option<u64>,
+    /// The cost of the work that this node had done for clients by then.
+    local_cost: Option<u64>,
     /// The applied index of the source replica that sent the last chunk.
     source_applied: Option<u64>,
     local_is_idle: bool,
@@ -40,9 +40,9 @@ pub struct DutyCycle {
 impl DutyCycle {
     /// Begins the next chunk, and returns how long to pause before requesting it.
     ///
-    /// `local_ops` is the number of client operations that this node has received so far.
-    pub fn begin_chunk(&mut self, local_ops: u64, phase: TransferPhase) -> Duration {
-        self.local_is_idle = self.local_ops.replace(local_ops) == Some(local_ops);
+    /// `local_cost` is the cost of the work that this node has done for clients so far.
+    pub fn begin_chunk(&mut self, local_cost: u64, phase: TransferPhase) -> Duration {
+        self.local_is_idle = self.local_cost.replace(local_cost) == Some(local_cost);
         let pause = match self.resumed_at {
             Some(resumed_at) if phase == TransferPhase::Rows && self.traffic() == ClientTraffic::Busy => {
                 (resumed_at.elapsed() * (100 - DUTY_PERCENT) / DUTY_PERCENT).min(PAUSE_MAX)
@@ -73,10 +73,10 @@ mod tests {
         let mut cycle = DutyCycle::default();
         assert_eq!(cycle.begin_chunk(0, TransferPhase::Rows), Duration::ZERO);
         assert_eq!(cycle.traffic(), ClientTraffic::Busy, "nothing is known about traffic yet");
-        let mut pause_ms_after = async |work_ms, local_ops, source_applied, phase| {
+        let mut pause_ms_after = async |work_ms, local_cost, source_applied, phase| {
             tokio::time::advance(Duration::from_millis(work_ms)).await;
             cycle.observe_source(source_applied);
-            let pause = cycle.begin_chunk(local_ops, phase);
+            let pause = cycle.begin_chunk(local_cost, phase);
             tokio::time::advance(pause).await;
             pause.as_millis()
         };

@@ -182,10 +182,10 @@ impl MoveTarget {
         cursor: TransferCursor,
         seal: bool,
     ) -> GetShardsDataRequest {
-        let local_ops = self.context.moves.loads.total_ops();
+        let local_cost = self.context.moves.loads.counters.total_cost();
         let (pause, traffic) = self.with_state(key.shard, |state| {
             state.has_final_chunk = false;
-            (state.duty_cycle.begin_chunk(local_ops, cursor.phase()), state.duty_cycle.traffic())
+            (state.duty_cycle.begin_chunk(local_cost, cursor.phase()), state.duty_cycle.traffic())
         });
         if !pause.is_zero() {
             sleep(pause).await;

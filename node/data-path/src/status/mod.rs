@@ -25,6 +25,7 @@ impl NodeContext {
         GetStatusResponse {
             memory_bytes: flotilla_env::pausable_process::Process::current().resident_bytes().unwrap_or(0),
             cpu_percent: self.cpu.percent(),
+            busy_keys: self.loads.counters.busy_keys(),
             budgets: crate::limits::by_name(&self.options.settings),
             storage_bytes: self.store.recent_directory_bytes(),
             shares: self.share_usages(),

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use crate::scripted;
 
 /// Sends the commands to `node` in one message, and returns the replies in their order.
-async fn send(world: &World, node: HostId, commands: Vec<Option<CommandRequest>>) -> Vec<Reply> {
+pub async fn send(world: &World, node: HostId, commands: Vec<Option<CommandRequest>>) -> Vec<Reply> {
     let service = world.client_env(1).network.connect(&address(node), ConnectionClass::Client);
     let commands = commands.into_iter().zip(0..).map(|(command, tag)| TaggedCommand { tag, command });
     let requests = futures::stream::iter([CommandStreamRequest { commands: commands.collect() }]);
@@ -32,7 +32,7 @@ async fn send(world: &World, node: HostId, commands: Vec<Option<CommandRequest>>
 }
 
 /// Returns the only write of client `number`.
-fn put(number: u64, issued_at_ms: u64) -> CommandRequest {
+pub fn put(number: u64, issued_at_ms: u64) -> CommandRequest {
     let id = Some(WriteId { client: 1000 + number, lane: 0, seq: 1, issued_at_ms });
     let put = Put { key: format!("k{number}").into(), value: "v".into(), ..Put::default() };
     let op = Some(Op { kind: Some(op::Kind::Put(put)) });

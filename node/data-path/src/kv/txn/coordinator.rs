@@ -196,11 +196,16 @@ impl Request {
                 }
                 false => Locking::Ordered(ordered_wait),
             };
-            let reply = match self.begin(&inline, latency) {
-                // All shards have moved into this group since the request arrived.
-                Ok(_) if groups.is_empty() => Box::pin(self.write(None, &inline, TIMEOUT_MAX)).await.0,
-                Ok(attempt) => self.attempt(attempt, &inline, groups, locking).await,
+            let attempt = match self.begin(&inline, latency) {
+                Ok(attempt) => attempt,
                 Err(reply) => return reply,
+            };
+            self.handler.record_attempt(&self.routed.group, &inline);
+            let reply = if groups.is_empty() {
+                // All shards have moved into this group since the request arrived.
+                Box::pin(self.write(None, &inline, TIMEOUT_MAX)).await.0
+            } else {
+                self.attempt(attempt, &inline, groups, locking).await
             };
             match (reply.code(), locking) {
                 (Code::OutDated, _) if !self.has_time() => {
@@ -459,7 +464,8 @@ impl Request {
         let (applied, ()) =
             futures::future::join(txns.apply(group, command::Kind::Write(write)), proposed).await;
         if applied.0.is_outcome() {
-            self.handler.record_part(inline, Some(self.routed.shard));
+            self.handler.record_expiries(inline);
+            self.handler.record_results(group, &self.txn, &applied.0);
         }
         applied
     }

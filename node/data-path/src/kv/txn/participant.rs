@@ -14,6 +14,7 @@ use flotilla_shardkv::ShardKv;
 use flotilla_types::shares::UNMETERED;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use futures::future::join_all;
+use prost::Message;
 use tokio::time::{Duration, Instant};
 
 use super::{StepResult, Transactions, missing_result, refused_step};
@@ -21,7 +22,7 @@ use crate::code_probe;
 use crate::kv::command_handler::{CommandHandler, TIMEOUT_MAX};
 use crate::kv::read::read;
 use crate::kv::reply::{applied_reply, invalid, read_refusal, wrong_leader};
-use crate::load::OpClass;
+use crate::load::counters::Access;
 
 /// The timeout that a `Prepare` passes to the write throttle, which delays it by at most half of that.
 const THROTTLE_TIME: Duration = Duration::from_millis(200);
@@ -49,6 +50,7 @@ impl CommandHandler {
         let mut result = TxnStepResult { reply: Some(Reply::ok()), ..TxnStepResult::default() };
         match step.kind.as_ref().ok_or_else(|| invalid(gid, crate::kv::stream::EMPTY_OR_UNKNOWN))? {
             Kind::Prepare(prepare) => {
+                self.record_attempt(&group, &prepare.part);
                 if let Some(contender) = &step.contender {
                     let written = prepare.part.accesses().filter(|(_, writes)| *writes).map(|(key, _)| key);
                     let reservations = self.context.transactions.reservations();
@@ -120,7 +122,13 @@ impl CommandHandler {
             }
         };
         let Some(TxnResult::Votes(prepared)) = result else { return Err(missing_result()) };
-        self.record_part(part, None);
+        self.record_expiries(part);
+        for vote in &prepared.votes {
+            self.context
+                .loads
+                .counters
+                .record_result(ShardId(vote.intent.shard), vote.evaluation.encoded_len());
+        }
         self.context.transactions.hit(code_probe::TXN_VOTED);
         Ok(prepared.votes)
     }
@@ -142,14 +150,30 @@ impl CommandHandler {
         join_all(waits).await;
     }
 
-    /// Counts a group's part of a transaction towards the load and the expiry rate of its shards. The load of
-    /// `primary` was counted when the request was routed.
-    pub(in crate::kv) fn record_part(&self, part: &Txn, primary: Option<ShardId>) {
+    /// Counts a group's part of an attempt across groups towards the load, unless it will be redirected.
+    pub(super) fn record_attempt(&self, group: &Group<ShardKv>, part: &Txn) {
         let shards = self.context.topology.shard_count();
-        let is_write = !part.is_read_only();
-        for shard in part.shards(shards).into_iter().filter(|shard| Some(*shard) != primary) {
-            self.context.loads.record_op(shard, if is_write { OpClass::Write } else { OpClass::Read });
+        let machine = group.machine();
+        if part.keys().all(|key| machine.serves(shard_of_key(key, shards))) {
+            self.context.loads.counters.record_txn(part, shards, Access::CrossGroupWrite);
         }
+    }
+
+    /// Counts the values in the reply to `txn` towards the load of those shards that `group` serves.
+    pub(in crate::kv) fn record_results(&self, group: &Group<ShardKv>, txn: &Txn, reply: &Reply) {
+        let results = txn.branch(reply.code() == Code::Ok).iter().zip(&reply.results);
+        let mut machine = None;
+        for (key, value) in results.filter_map(|(op, result)| op.key().zip(result.value.as_ref())) {
+            let shard = shard_of_key(key, self.context.topology.shard_count());
+            if machine.get_or_insert_with(|| group.machine()).serves(shard) {
+                self.context.loads.counters.record_result(shard, value.len());
+            }
+        }
+    }
+
+    /// Counts a group's part of a transaction towards the expiry rate of its shards.
+    pub(in crate::kv) fn record_expiries(&self, part: &Txn) {
+        let shards = self.context.topology.shard_count();
         for op in part.ops() {
             if let Some(key) = op.key() {
                 self.context.expiry.record_write(shard_of_key(key, shards), op);
@@ -171,9 +195,11 @@ impl CommandHandler {
         loop {
             match read(self, group, contender, query, Consistency::Linearizable).await? {
                 QueryResult::ReadTxn(votes) => {
-                    votes
-                        .iter()
-                        .for_each(|vote| self.context.loads.record_op(ShardId(vote.shard), OpClass::Read));
+                    let counters = &self.context.loads.counters;
+                    counters.record_txn(part, self.context.topology.shard_count(), Access::Write);
+                    for vote in &votes {
+                        counters.record_result(ShardId(vote.shard), vote.evaluation.encoded_len());
+                    }
                     return Ok(votes);
                 }
                 QueryResult::Locked(_) => {}

@@ -19,6 +19,7 @@ use super::{Watches, too_many_polls};
 use crate::kv::REQUEST_BYTES_MIN;
 use crate::kv::command_handler::{CommandHandler, TIMEOUT_MAX};
 use crate::kv::reply::{read_refusal, wrong_leader};
+use crate::load::counters::Access;
 
 /// The pause after a read, for each poll on the node and each KiB read. With many polls, wake-ups come later,
 /// and writers keep their CPU time.
@@ -49,6 +50,8 @@ impl Watches {
         let mut applies = group.watch();
         applies.mark_unchanged();
         let (first, mut bytes) = read(&group, &query)?;
+        let counters = &handler.context.loads.counters;
+        counters.record_work(shard, Access::Read, bytes);
         let registration = handler.context.transactions.reservations().register(&request);
         let is_newly_shared = || registration.is_shared() && !request.is_shared;
         let respond = |reply: &Reply, is_shared: bool| {
@@ -94,6 +97,7 @@ impl Watches {
                 group.read_barrier().await.map_err(|error| read_refusal(gid, error))?;
             }
             let (latest, read_bytes) = read(&group, &query)?;
+            counters.record_work(shard, Access::Row, read_bytes);
             if is_last || latest.version != first.version || is_newly_shared() {
                 return Ok(respond(&latest, registration.is_shared()));
             }

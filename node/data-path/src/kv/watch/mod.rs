@@ -181,6 +181,7 @@ impl Watches {
             // The caller may have lost the permission during the wait.
             authorize()?;
             self.count(&shards);
+            poll.record_load(&shards);
             let has_events = shards.iter().any(|changes| !changes.events.is_empty());
             if !follows || !has_events || shards.iter().any(|changes| changes.refusal.is_some()) {
                 return Ok(shards);

@@ -19,6 +19,7 @@ use crate::code_probe;
 use crate::kv::command_handler::CommandHandler;
 use crate::kv::quota::read_local;
 use crate::kv::reply::{read_refusal, wrong_leader};
+use crate::load::counters::Access;
 
 /// How long a position for "now" waits for intents if the poll itself allows less.
 const INTENT_WAIT_MIN: Duration = Duration::from_secs(1);
@@ -61,6 +62,19 @@ impl Poll<'_> {
         for changes in shards {
             if let Ok(index) = positions.binary_search_by_key(&changes.shard, |position| position.shard) {
                 positions[index].after = Some(changes.through);
+            }
+        }
+    }
+
+    /// Counts a response towards the load of the poll's shards, except those that it redirects.
+    pub fn record_load(&self, shards: &[ShardChanges]) {
+        let counters = &self.handler.context.loads.counters;
+        let machine = self.group.machine();
+        let polled = self.query.positions.iter().map(|position| ShardId(position.shard));
+        counters.record_page(polled.filter(|shard| machine.serves(*shard)));
+        for changes in shards {
+            for event in &changes.events {
+                counters.record_op(ShardId(changes.shard), &event.key, Access::Row, event.value.len());
             }
         }
     }

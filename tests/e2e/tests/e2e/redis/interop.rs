@@ -12,13 +12,13 @@ use std::time::Duration;
 use flotilla_e2e::cluster::binary::{CommandOutput, command_with_pdeathsig, run_program};
 use flotilla_e2e::cluster::limiter::Weight;
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
-use flotilla_e2e::cluster::{Cluster, eventually, ports};
+use flotilla_e2e::cluster::{Cluster, eventually, ports, secure};
 use flotilla_test_support::tools;
-use flotilla_types::{GroupId, ShardId};
+use flotilla_types::{GroupId, ShardId, shard_of_key};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
-use super::{Connection, address, encode, one_node, start};
+use super::{Connection, SHARDS, address, encode, one_node, start};
 
 /// Some clients retry for ever.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(600);
@@ -302,5 +302,40 @@ async fn client_libraries_work_unchanged() {
     let [first, second, third] = [1, 2, 3].map(|node| address(&cluster, node));
     run(&python, &[&file("libraries.py"), &first, &second, &third], Stdio::null()).await;
     run(&node, &[&file("ioredis.js"), &first], Stdio::null()).await.expect(0, &["ioredis passed"]);
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_names_a_hot_shard_and_shows_its_busiest_key_only_to_admins() {
+    let cluster = start(one_node().secure()).await;
+    let token = secure::add_user(&cluster.client().await, "monitor", Vec::new()).await;
+    let mut command = Command::from(command_with_pdeathsig(&tools::pinned("python")));
+    command.args([file("hot_key.py"), address(&cluster, 1)]).arg(cluster.certs_dir());
+    let mut reader = command.kill_on_drop(true).spawn().expect("Python starts");
+
+    let status = eventually("the status names a key", WAIT_TIMEOUT, async || {
+        let status = cluster.flotilla(&["--json", "status"]).await.json();
+        let hot = &status["hot_shards"][0];
+        if hot["busy_keys"][0].is_object() { Ok(status) } else { Err(hot.to_string()) }
+    })
+    .await;
+    let shard = shard_of_key(b"shop", SHARDS).get();
+    assert_eq!(status["hot_shards"][0]["shard"], shard);
+    assert_eq!(status["healthy"], true);
+    assert!(status["nodes"][0]["cpu_percent"].is_u64(), "{status}");
+    let warning = format!("warning: shard {shard} alone overloads group");
+    let key = r#"busiest keys: "{shop}:front page\n" in database 3 (about "#;
+    cluster.flotilla(&["status"]).await.expect(0, &[&warning, key]);
+
+    let text = cluster.flotilla_as(&["--token", &token], &["status"]).await.expect(0, &[&warning]).stdout;
+    let json = cluster.flotilla_as(&["--token", &token], &["--json", "status"]).await.stdout;
+    let archive = cluster.dir().join("doctor.tar.gz").display().to_string();
+    cluster.flotilla(&["doctor", &archive]).await.expect(0, &[]);
+    // The archive also has the node's metrics and log.
+    let diagnostics = run(Path::new("tar"), &["-xzOf", &archive], Stdio::null()).await.stdout;
+    for output in [text, json, diagnostics] {
+        assert!(output.contains("alone overloads") && !output.contains("front page"), "{output}");
+    }
+    reader.kill().await.expect("Python ends");
     cluster.finish().await;
 }
