@@ -15,7 +15,7 @@
 //! Opening compares the recovered log with the sync marker. This distinguishes a torn write at the tail,
 //! which was never acknowledged, from the loss of fsynced data, which makes the node unsafe to start.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,6 +37,7 @@ use crate::group::heartbeat;
 use crate::group::hibernation::HibernatingGroups;
 use crate::group::linger::NodeLinger;
 use crate::group::progress::ProgressMonitor;
+use crate::group::step_down;
 use crate::ids::ReplicaId;
 use crate::log::engine::LogEngine;
 use crate::log::keys::LogKey;
@@ -139,6 +140,7 @@ pub struct Store {
     pub(crate) hibernating_groups: Arc<HibernatingGroups>,
     pub(crate) progress: Arc<ProgressMonitor>,
     pub(crate) linger: Arc<NodeLinger>,
+    pub(crate) slow_nodes: Mutex<BTreeSet<NodeId>>,
     /// The origin of the node-wide heartbeat ticks.
     pub(crate) heartbeat_origin: Instant,
     clock: Arc<dyn Clock>,
@@ -222,6 +224,7 @@ impl Store {
             open_replicas: Mutex::default(),
             log_size: Arc::default(),
             memory: env.memory.clone(),
+            slow_nodes: Mutex::default(),
             directory_size: Mutex::default(),
             _lock: lock,
         }))
@@ -418,7 +421,8 @@ impl Store {
     /// # Errors
     /// Fails if the thread cannot be started.
     pub fn start_disk_probe(&self) -> io::Result<impl Fn() -> Option<u64> + Send + use<>> {
-        crate::disk_probe::start(&self.progress, ["log", DATA_DIR].map(|name| self.dir.join(name)))?;
+        let dirs = ["log", DATA_DIR].map(|name| self.dir.join(name));
+        crate::disk_probe::start(&self.progress, self.writer.metrics.clone(), dirs)?;
         let monitor = Arc::downgrade(&self.progress);
         Ok(move || monitor.upgrade()?.probe_in_flight())
     }
@@ -431,6 +435,24 @@ impl Store {
     /// Returns how long the latest writes to the Raft log took.
     pub fn log_latency(&self) -> crate::LogLatency {
         self.writer.latency()
+    }
+
+    /// Measures the link to one node that shares a group with this one, unless all were measured recently.
+    pub async fn measure_next_link(&self) {
+        let replicas = self.progress.replicas();
+        let peers = replicas.into_iter().flat_map(|it| step_down::other_voters(&it.raft, &it.peers));
+        self.streams.probes.measure_next(peers.map(|it| (it.peer.node, it)).collect()).await;
+    }
+
+    /// Returns the results of [`Store::measure_next_link`] for the nodes that answered: the time to send them
+    /// 32 KiB and get the reply.
+    pub fn link_delays(&self) -> BTreeMap<NodeId, Duration> {
+        self.streams.probes.delays()
+    }
+
+    /// Sets the nodes to which [`crate::Group::transfer_leader_to_best`] transfers only as a last resort.
+    pub fn set_slow_nodes(&self, nodes: BTreeSet<NodeId>) {
+        *self.slow_nodes.lock() = nodes;
     }
 
     /// Returns whether a log write has failed. No replica of this node can make progress after that, until

@@ -2,18 +2,19 @@
 //!
 //! Each step takes the first of these that applies:
 //!
-//! 1. Move a leader off a drained node.
-//! 2. Balance by count: move a leader to a node that leads at least two groups fewer.
-//! 3. Balance by load: move a leader to a node that leads exactly one group fewer, if that lowers the higher
-//!    load of the two nodes by more than an eighth.
-//! 4. Swap two leaders between two nodes, under the same condition on load.
-//! 5. Move leaders along a chain of nodes, from the one with the most leaders to one that meets the condition
-//!    of step 2 or 3. With more nodes than replicas, the two often share no group.
+//! 1. Move a leader off a drained node, or off a node that is slow for its group.
+//! 2. Balance by count: move a leader if that brings the counts of the two nodes closer. The controller's
+//!    leader counts half, so that no node leads two shard groups while another leads only the controller.
+//! 3. Move leaders along the shortest chain of nodes that balances by count, or that balances by load: it
+//!    leaves the counts as even as they are, and all its nodes more than an eighth below the load of the
+//!    first. A chain may be a single transfer, or return to its first node. Longer ones are needed because,
+//!    with more nodes than replicas, two nodes often share no group.
 //!
 //! A step by count strictly lowers the sum of squares of the nodes' leader counts. A step by load keeps that
-//! sum and strictly lowers the highest load of its nodes. While loads are constant, balancing therefore
-//! terminates and does not oscillate.
+//! sum and strictly lowers the highest load of its nodes. Neither gives a leader to a slow node. While loads
+//! are constant, balancing therefore terminates and does not oscillate.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::api::{GroupRecord, GroupState, Registry};
@@ -39,7 +40,19 @@ pub struct LeaderTransfer {
     pub to: u64,
 }
 
-/// A transfer by load must lower the source node's load by more than `1 / GAIN_DIVISOR`.
+/// The nodes that leaders avoid.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Speeds {
+    /// The gid and the node of each replica that is much slower than another of its group.
+    pub slow: BTreeSet<(u64, u64)>,
+    /// The nodes that were slow recently. They get no leaders for the sake of balance.
+    pub backing_off: BTreeSet<u64>,
+}
+
+/// A possible transfer, and the load of its group.
+type Candidate = (LeaderTransfer, u64);
+
+/// A step by load must lower the first node's load by more than `1 / GAIN_DIVISOR`.
 const GAIN_DIVISOR: u64 = 8;
 /// The most transfers in a chain. They run concurrently.
 const CHAIN_LENGTH_MAX: usize = 4;
@@ -54,10 +67,11 @@ pub fn plan_transfers(
     registry: &Registry,
     leaders: &BTreeMap<u64, GroupLeader>,
     pinned: &BTreeSet<u64>,
+    speeds: &Speeds,
     can_lead: impl Fn(&GroupRecord, u64) -> bool,
     transfers_max: usize,
 ) -> Vec<LeaderTransfer> {
-    let mut balancer = LeaderBalancer { registry, leaders: leaders.clone(), pinned, can_lead };
+    let mut balancer = LeaderBalancer { registry, leaders: leaders.clone(), pinned, speeds, can_lead };
     let mut transfers: Vec<LeaderTransfer> = Vec::new();
     while transfers.len() < transfers_max
         && let Some(next) =
@@ -76,53 +90,39 @@ struct LeaderBalancer<'a, F> {
     registry: &'a Registry,
     leaders: BTreeMap<u64, GroupLeader>,
     pinned: &'a BTreeSet<u64>,
+    speeds: &'a Speeds,
     can_lead: F,
 }
 
 impl<F: Fn(&GroupRecord, u64) -> bool> LeaderBalancer<'_, F> {
-    /// Returns the best next step: one transfer, two that swap leaders between two nodes, or a chain.
+    /// Returns the transfers of the best next step.
     fn next_transfers(&self) -> Option<Vec<LeaderTransfer>> {
-        let loads = self.node_loads();
-        let candidates: Vec<_> = self.candidates().collect();
-        let off_drained = candidates.iter().filter(|(transfer, _)| self.is_drained(transfer.from));
-        let off_drained =
-            off_drained.min_by_key(|(transfer, _)| (loads.get(transfer.to), transfer.gid, transfer.to));
-        let movable = || candidates.iter().filter(|(transfer, _)| !self.pinned.contains(&transfer.gid));
-        let by_count = || {
-            let gain = |transfer: &LeaderTransfer| {
-                loads.get(transfer.from).0.saturating_sub(loads.get(transfer.to).0)
-            };
-            let worthwhile = movable().filter(|(transfer, _)| gain(transfer) >= 2);
-            worthwhile.max_by_key(|(transfer, load)| {
-                let after = loads.get(transfer.to).1.saturating_add(load.saturating_mul(2));
-                let after = loads.get(transfer.from).1.abs_diff(after);
-                (gain(transfer), std::cmp::Reverse((after, transfer.gid, transfer.to)))
-            })
-        };
-        let unmeasured: BTreeSet<u64> =
-            self.leaders.values().filter(|leader| leader.load.is_none()).map(|leader| leader.node).collect();
-        let measured = || {
-            movable().filter(|(transfer, _)| {
-                !unmeasured.contains(&transfer.from) && !unmeasured.contains(&transfer.to)
-            })
-        };
-        let by_load = || {
-            let keeps_counts_even =
-                |transfer: &LeaderTransfer| loads.get(transfer.from).0 == loads.get(transfer.to).0 + 1;
-            let worthwhile = measured().filter(|(transfer, load)| {
-                keeps_counts_even(transfer) && loads.is_improvement(transfer, *load)
-            });
-            worthwhile
-                .min_by_key(|(transfer, load)| (loads.peak_after(transfer, *load), transfer.gid, transfer.to))
-        };
-        let single = off_drained.or_else(by_count).or_else(by_load).map(|(transfer, _)| vec![*transfer]);
-        single
-            .or_else(|| loads.best_swap(measured()).map(Vec::from))
-            .or_else(|| loads.shortest_chain(movable(), &unmeasured))
+        let loads = NodeLoads::new(&self.leaders);
+        let is_slow = |gid, node| self.speeds.slow.contains(&(gid, node));
+        let avoidance =
+            |it: &LeaderTransfer| (is_slow(it.gid, it.to), self.speeds.backing_off.contains(&it.to));
+        let mut candidates: Vec<_> = self.candidates().collect();
+        let evictions = candidates.iter().map(|(transfer, _)| *transfer).filter(|it| {
+            self.is_drained(it.from)
+                || (is_slow(it.gid, it.from) && !is_slow(it.gid, it.to) && !self.pinned.contains(&it.gid))
+        });
+        // The controller goes last, because its new leader waits again before it moves any other.
+        let eviction = evictions.min_by_key(|it| {
+            (!self.is_drained(it.from), avoidance(it), it.gid == 0, loads.get(it.to), it.gid, it.to)
+        });
+        if let Some(eviction) = eviction {
+            return Some(vec![eviction]);
+        }
+        candidates.retain(|(it, _)| !self.pinned.contains(&it.gid) && avoidance(it) == (false, false));
+        let step = loads.transfer_by_count(&candidates).map(|candidate| vec![candidate]).or_else(|| {
+            let graph = TransferGraph::new(&candidates);
+            loads.chain_by_count(&graph).into_iter().chain(loads.chain_by_load(&graph)).min_by_key(Vec::len)
+        });
+        Some(step?.into_iter().map(|(transfer, _)| transfer).collect())
     }
 
-    /// Returns every possible transfer, each with the load of its group.
-    fn candidates(&self) -> impl Iterator<Item = (LeaderTransfer, u64)> {
+    /// Returns every possible transfer.
+    fn candidates(&self) -> impl Iterator<Item = Candidate> {
         let groups = self.registry.groups.iter().filter(|group| group.state() != GroupState::TornDown);
         groups.filter_map(|group| Some((group, *self.leaders.get(&group.gid)?))).flat_map(
             move |(group, leader)| {
@@ -139,108 +139,147 @@ impl<F: Fn(&GroupRecord, u64) -> bool> LeaderBalancer<'_, F> {
     fn is_drained(&self, node: u64) -> bool {
         self.registry.node(node).is_some_and(|record| record.drained)
     }
-
-    fn node_loads(&self) -> NodeLoads {
-        let mut loads = BTreeMap::new();
-        for leader in self.leaders.values() {
-            let sum: &mut (u64, u64) = loads.entry(leader.node).or_default();
-            *sum = (sum.0 + 1, sum.1.saturating_add(leader.load.unwrap_or_default()));
-        }
-        NodeLoads(loads)
-    }
 }
 
-/// The leader count and the total leader load of each node.
-struct NodeLoads(BTreeMap<u64, (u64, u64)>);
+/// Returns what the leader of a group adds to its node's count.
+fn weight(gid: u64) -> u64 {
+    if gid == 0 { 1 } else { 2 }
+}
 
-impl NodeLoads {
-    fn get(&self, node: u64) -> (u64, u64) {
-        self.0.get(&node).copied().unwrap_or_default()
+/// The possible transfers from each node, the lightest first.
+struct TransferGraph(BTreeMap<u64, Vec<Candidate>>);
+
+impl TransferGraph {
+    fn new(candidates: &[Candidate]) -> Self {
+        let mut by_source = BTreeMap::<u64, Vec<Candidate>>::new();
+        candidates.iter().for_each(|it| by_source.entry(it.0.from).or_default().push(*it));
+        by_source.values_mut().for_each(|transfers| transfers.sort_by_key(|(_, load)| *load));
+        Self(by_source)
     }
 
-    /// Returns the higher load of the two nodes after `transfer` has moved `load`.
-    fn peak_after(&self, transfer: &LeaderTransfer, load: u64) -> u64 {
-        let from = self.get(transfer.from).1;
-        let to = self.get(transfer.to).1;
-        from.saturating_sub(load).max(to.saturating_add(load))
-    }
-
-    /// Returns whether moving `load` leaves both nodes below the source's current load by the required
-    /// margin.
-    fn is_improvement(&self, transfer: &LeaderTransfer, load: u64) -> bool {
-        let from = self.get(transfer.from).1;
-        self.peak_after(transfer, load).saturating_add(from / GAIN_DIVISOR) < from
-    }
-
-    /// Returns the shortest chain of transfers that relieves the node with the most leaders, by breadth-first
-    /// search. Each node inside the chain gains one leader and loses another.
-    fn shortest_chain<'o>(
+    /// Returns the shortest chain that begins with one of `firsts` and satisfies `is_goal`, by breadth-first
+    /// search. Each node inside it gains one leader and loses another, which `can_exchange` must accept.
+    fn shortest_chain(
         &self,
-        candidates: impl Iterator<Item = &'o (LeaderTransfer, u64)>,
-        unmeasured: &BTreeSet<u64>,
-    ) -> Option<Vec<LeaderTransfer>> {
-        let mut by_source: BTreeMap<u64, Vec<(LeaderTransfer, u64)>> = BTreeMap::new();
-        // The controller's leader runs the transfers, so it is not part of a chain.
-        for candidate in candidates.filter(|(transfer, _)| transfer.gid != 0) {
-            by_source.entry(candidate.0.from).or_default().push(*candidate);
-        }
-        let source = by_source.keys().copied().max_by_key(|node| self.get(*node))?;
-        let mut visited = BTreeSet::from([source]);
-        let mut queue = VecDeque::from([(source, Vec::<(LeaderTransfer, u64)>::new())]);
-        while let Some((node, prefix)) = queue.pop_front() {
-            for &(transfer, load) in by_source.get(&node).into_iter().flatten() {
-                if !visited.insert(transfer.to) {
-                    continue;
-                }
-                let mut chain = prefix.clone();
-                chain.push((transfer, load));
-                let gain = self.get(source).0.saturating_sub(self.get(transfer.to).0);
-                if gain >= 2 || (gain == 1 && self.chain_lowers_load(&chain, unmeasured)) {
-                    return Some(chain.into_iter().map(|(transfer, _)| transfer).collect());
-                }
-                if chain.len() < CHAIN_LENGTH_MAX {
-                    queue.push_back((transfer.to, chain));
+        firsts: &[Candidate],
+        can_exchange: impl Fn(&Candidate, &Candidate) -> bool,
+        is_goal: impl Fn(&[Candidate]) -> bool,
+    ) -> Option<Vec<Candidate>> {
+        let mut visited: BTreeSet<u64> = firsts.iter().map(|(transfer, _)| transfer.to).collect();
+        let mut queue: VecDeque<_> = firsts.iter().map(|first| vec![*first]).collect();
+        while let Some(chain) = queue.pop_front() {
+            if is_goal(&chain) {
+                return Some(chain);
+            }
+            let source = chain[0].0.from;
+            let last = &chain[chain.len() - 1];
+            // The controller's leader runs the transfers, so it is not part of a longer chain.
+            if chain.len() == CHAIN_LENGTH_MAX || last.0.to == source || last.0.gid == 0 {
+                continue;
+            }
+            for next in self.0.get(&last.0.to).into_iter().flatten() {
+                if next.0.gid != 0
+                    && can_exchange(last, next)
+                    && (next.0.to == source || visited.insert(next.0.to))
+                {
+                    queue.push_back([&chain[..], &[*next]].concat());
                 }
             }
         }
         None
     }
+}
 
-    /// Returns whether `chain` leaves all its nodes below the current load of the first,
-    /// by the required margin.
-    fn chain_lowers_load(&self, chain: &[(LeaderTransfer, u64)], unmeasured: &BTreeSet<u64>) -> bool {
+/// What the nodes lead.
+struct NodeLoads {
+    /// The leader count, by [`weight`], and the total leader load of each node.
+    sums: BTreeMap<u64, (u64, u64)>,
+    /// The nodes that lead a group whose load is unknown.
+    unmeasured: BTreeSet<u64>,
+}
+
+impl NodeLoads {
+    fn new(leaders: &BTreeMap<u64, GroupLeader>) -> Self {
+        let mut sums = BTreeMap::new();
+        for (gid, leader) in leaders {
+            let sum: &mut (u64, u64) = sums.entry(leader.node).or_default();
+            *sum = (sum.0 + weight(*gid), sum.1.saturating_add(leader.load.unwrap_or_default()));
+        }
+        let unmeasured = leaders.values().filter(|it| it.load.is_none()).map(|it| it.node).collect();
+        Self { sums, unmeasured }
+    }
+
+    fn get(&self, node: u64) -> (u64, u64) {
+        self.sums.get(&node).copied().unwrap_or_default()
+    }
+
+    /// Returns by how much the count of the chain's first node exceeds that of its last. The chain makes the
+    /// counts more even if that is above the [`weight`] of its groups, and less even if it is below.
+    fn count_gap(&self, chain: &[Candidate]) -> u64 {
+        self.get(chain[0].0.from).0.saturating_sub(self.get(chain[chain.len() - 1].0.to).0)
+    }
+
+    /// Returns the transfer that evens out the counts the most, and among those the loads.
+    fn transfer_by_count(&self, candidates: &[Candidate]) -> Option<Candidate> {
+        let worthwhile = candidates.iter().copied().filter(|it| self.count_gap(&[*it]) > weight(it.0.gid));
+        worthwhile.max_by_key(|&(transfer, load)| {
+            let after = self.get(transfer.to).1.saturating_add(load.saturating_mul(2));
+            let load_gap = self.get(transfer.from).1.abs_diff(after);
+            // A transfer of the controller would delay the others.
+            (
+                transfer.gid != 0,
+                self.count_gap(&[(transfer, load)]),
+                Reverse((load_gap, transfer.gid, transfer.to)),
+            )
+        })
+    }
+
+    /// Returns the shortest chain that evens out the counts by relieving a node with the most leaders.
+    fn chain_by_count(&self, graph: &TransferGraph) -> Option<Vec<Candidate>> {
+        let highest = graph.0.keys().map(|node| self.get(*node).0).max()?;
+        let fullest = graph.0.iter().filter(|(node, _)| self.get(**node).0 == highest);
+        let firsts: Vec<_> =
+            fullest.flat_map(|(_, transfers)| transfers).copied().filter(|it| it.0.gid != 0).collect();
+        graph.shortest_chain(&firsts, |_, _| true, |chain| self.count_gap(chain) > weight(chain[0].0.gid))
+    }
+
+    /// Returns the shortest chain that balances by load. It prefers to relieve the busiest node, and then the
+    /// lowest resulting load.
+    fn chain_by_load(&self, graph: &TransferGraph) -> Option<Vec<Candidate>> {
+        let chain_from = |first: &Candidate| {
+            let source = first.0.from;
+            let before = self.get(source).1;
+            let limit = before - before / GAIN_DIVISOR;
+            let can_exchange = |gained: &Candidate, lost: &Candidate| {
+                self.get(gained.0.to).1.saturating_add(gained.1).saturating_sub(lost.1) < limit
+            };
+            let is_goal = |chain: &[Candidate]| {
+                let is_cycle = chain[chain.len() - 1].0.to == source;
+                (is_cycle || self.count_gap(chain) >= weight(first.0.gid))
+                    && self.peak_after(chain).is_some_and(|peak| peak < limit)
+            };
+            graph.shortest_chain(&[*first], can_exchange, is_goal)
+        };
+        // A chain gains at most the load of its first group. Few groups of a node can exceed the required
+        // gain.
+        let firsts =
+            graph.0.values().flatten().filter(|(it, load)| *load > self.get(it.from).1 / GAIN_DIVISOR);
+        let rank = |chain: &Vec<Candidate>| {
+            (chain.len(), Reverse(self.get(chain[0].0.from).1), self.peak_after(chain))
+        };
+        firsts.filter_map(chain_from).min_by_key(rank)
+    }
+
+    /// Returns the highest load of the chain's nodes after its transfers, or `None` if one is unmeasured.
+    fn peak_after(&self, chain: &[Candidate]) -> Option<u64> {
         let mut after = BTreeMap::<u64, u64>::new();
         for &(transfer, load) in chain {
             let from = after.entry(transfer.from).or_insert(self.get(transfer.from).1);
             *from = from.saturating_sub(load);
-            after.insert(transfer.to, self.get(transfer.to).1.saturating_add(load));
+            let to = after.entry(transfer.to).or_insert(self.get(transfer.to).1);
+            *to = to.saturating_add(load);
         }
-        let before = self.get(chain[0].0.from).1;
-        let limit = before - before / GAIN_DIVISOR;
-        after.iter().all(|(node, load)| *load < limit && !unmeasured.contains(node))
-    }
-
-    /// Returns the pair of opposite transfers with the lowest resulting peak load, among those that are an
-    /// improvement together.
-    fn best_swap<'o>(
-        &self,
-        candidates: impl Iterator<Item = &'o (LeaderTransfer, u64)>,
-    ) -> Option<[LeaderTransfer; 2]> {
-        let mut by_direction: BTreeMap<(u64, u64), Vec<(LeaderTransfer, u64)>> = BTreeMap::new();
-        candidates.for_each(|candidate| {
-            by_direction.entry((candidate.0.from, candidate.0.to)).or_default().push(*candidate)
-        });
-        // A swap gains at most the load of the heavier group. Few groups of a node can exceed the required
-        // gain, so this keeps the search linear.
-        let can_gain =
-            |(forward, heavy): &&(LeaderTransfer, u64)| *heavy > self.get(forward.from).1 / GAIN_DIVISOR;
-        let pairs = by_direction.values().flatten().filter(can_gain).flat_map(|(forward, heavy)| {
-            let back = by_direction.get(&(forward.to, forward.from)).into_iter().flatten();
-            back.map(|(back, light)| ([*forward, *back], heavy.saturating_sub(*light)))
-        });
-        let worthwhile = pairs.filter(|([forward, _], load)| self.is_improvement(forward, *load));
-        let best = worthwhile
-            .min_by_key(|([forward, back], load)| (self.peak_after(forward, *load), forward.gid, back.gid));
-        best.map(|(pair, _)| pair)
+        let is_measured = after.keys().all(|node| !self.unmeasured.contains(node));
+        after.into_values().max().filter(|_| is_measured)
     }
 }

@@ -35,7 +35,7 @@ use crate::controller::{config_poll, register};
 use crate::recovery::driver::RecoveryDriver;
 use crate::recovery::service::RecoveryHandler;
 use crate::scheduler::heartbeat::HeartbeatSender;
-use crate::scheduler::{Scheduler, auto_rebalance};
+use crate::scheduler::{Scheduler, auto_rebalance, slow_nodes};
 
 /// The control plane of one node.
 ///
@@ -101,6 +101,7 @@ impl ControlPlane {
     pub fn start(&self) {
         let context = self.context.clone();
         context.spawn_essential("the heartbeat sender", Box::pin(self.heartbeats().run()));
+        context.spawn_essential("the link probe", Box::pin(slow_nodes::measure_links(context.clone())));
         let rebalancer = auto_rebalance::run(self.scheduler.clone(), context.replicas.clone());
         context.spawn_essential("the shard rebalancer", Box::pin(rebalancer));
         let watcher = TopologyWatcher { context: context.clone() };
@@ -127,7 +128,7 @@ impl ControlPlane {
     /// Sends a heartbeat to the controller's leader now.
     pub fn send_heartbeat(&self) -> BoxFuture<'static, ()> {
         let heartbeats = self.heartbeats();
-        Box::pin(async move { heartbeats.send().await })
+        Box::pin(async move { heartbeats.send(&mut slow_nodes::Backoff::default()).await })
     }
 
     fn heartbeats(&self) -> HeartbeatSender {

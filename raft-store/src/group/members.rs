@@ -221,7 +221,8 @@ impl<M: StateMachine> Group<M> {
         Ok(transferred)
     }
 
-    /// Transfers leadership to the eligible voter with the least lag, as [`Group::transfer_leader`] does.
+    /// Transfers leadership to the [best](Group::best_transfer_target) eligible voter, as
+    /// [`Group::transfer_leader`] does.
     /// Also returns `true` if there is no other active voter to transfer to.
     ///
     /// # Errors
@@ -269,7 +270,8 @@ impl<M: StateMachine> Group<M> {
         let _ = tokio::time::timeout(timeout, committed_in_term).await;
     }
 
-    /// Returns the active member of `members` with the least lag, excluding this replica.
+    /// Returns the active member of `members` with the least lag, excluding this replica. One on a
+    /// [slow node](crate::Store::set_slow_nodes) comes last.
     pub fn best_transfer_target(&self, members: &BTreeSet<MemberId>) -> Option<MemberId> {
         let lag = self.lag();
         let active = self.active_members(self.member_timeout());
@@ -279,7 +281,10 @@ impl<M: StateMachine> Group<M> {
         // peers.
         let count = members.len().max(1) as u64;
         let tie_break = |id: &&MemberId| id.get().wrapping_add(self.id().gid.get()) % count;
-        members.iter().filter(is_eligible).min_by_key(|id| (lag_of(id), tie_break(id))).copied()
+        let voters = self.members().voters;
+        let slow_nodes = self.store().slow_nodes.lock();
+        let is_slow = |id: &&MemberId| voters.get(id).is_some_and(|peer| slow_nodes.contains(&peer.node));
+        members.iter().filter(is_eligible).min_by_key(|id| (is_slow(id), lag_of(id), tie_break(id))).copied()
     }
 }
 

@@ -74,7 +74,7 @@ mod read;
 mod retention;
 mod sideload;
 pub mod status;
-mod step_down;
+pub(crate) mod step_down;
 mod ticks;
 
 use log_compaction::{LogCompactor, PurgeOutcome};

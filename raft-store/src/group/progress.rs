@@ -216,6 +216,11 @@ impl ProgressMonitor {
         self.is_disk_stuck.load(Ordering::Relaxed) || self.probe_age() >= PROBE_STUCK_AFTER
     }
 
+    /// Returns the node's open replicas.
+    pub fn replicas(&self) -> Vec<Arc<GroupHandler>> {
+        self.replicas.lock().iter().flatten().filter_map(Weak::upgrade).collect()
+    }
+
     fn running_replicas(&self) -> Vec<Arc<GroupHandler>> {
         let mut replicas = self.replicas.lock();
         let open = replicas.iter().flatten().filter_map(Weak::upgrade);

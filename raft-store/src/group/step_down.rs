@@ -53,7 +53,7 @@ pub(super) async fn run(raft: Raft, peers: PeerClients) {
     }
 }
 
-fn other_voters(raft: &Raft, peers: &PeerClients) -> Vec<PeerClient> {
+pub(crate) fn other_voters(raft: &Raft, peers: &PeerClients) -> Vec<PeerClient> {
     let membership = raft.server_metrics().borrow_watched().membership_config.clone();
     let others = membership.voter_ids().filter(|member| *member != peers.local.member);
     others.filter_map(|id| Some(peers.client_for(id, membership.get_node(&id)?, Traffic::Control))).collect()

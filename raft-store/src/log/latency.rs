@@ -20,6 +20,8 @@ pub struct LogLatency {
     pub in_flight: Duration,
     /// The median duration of the recent writes, or `None` if there were too few.
     pub median: Option<Duration>,
+    /// The duration of the latest write or disk probe. An idle node has no other measurement.
+    pub latest: Duration,
 }
 
 /// Records the log writer's writes. Its lock is never held during I/O.
@@ -31,6 +33,7 @@ struct Writes {
     started: Option<Instant>,
     /// The end and the duration of each write, oldest first.
     finished: VecDeque<(Instant, Duration)>,
+    latest: Duration,
 }
 
 impl RecentWrites {
@@ -47,7 +50,22 @@ impl RecentWrites {
             writes.finished.pop_front();
         }
         writes.finished.push_back((now, now - started));
-        now - started
+        writes.latest = now - started;
+        writes.latest
+    }
+
+    /// Records the duration of a disk probe's write.
+    pub fn record_probe(&self, duration: Duration) {
+        self.0.lock().latest = duration;
+    }
+
+    /// Replaces the duration of the latest write. A simulated disk takes its time outside the write.
+    pub fn amend_latest(&self, duration: Duration) {
+        let mut writes = self.0.lock();
+        writes.latest = duration;
+        if let Some((_, latest)) = writes.finished.back_mut() {
+            *latest = duration;
+        }
     }
 
     pub fn latency(&self) -> LogLatency {
@@ -58,6 +76,7 @@ impl RecentWrites {
         LogLatency {
             in_flight: writes.started.map_or(Duration::ZERO, |started| started.elapsed()),
             median: (durations.len() >= SAMPLES_MIN).then(|| durations[durations.len() / 2]),
+            latest: writes.latest,
         }
     }
 }

@@ -355,9 +355,11 @@ impl WriterTask {
                 (true, true) => return,
                 (true, false) => woken.await,
                 (false, _) => {
+                    let started = tokio::time::Instant::now();
                     disk.io_delay().await;
                     shared.write(shared.take_batch(&mut shared.queue.lock()));
                     disk.io_delay().await;
+                    shared.batch_writer.lock().metrics.recent_writes.amend_latest(started.elapsed());
                     shared.acknowledge();
                 }
             }

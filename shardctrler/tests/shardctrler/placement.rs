@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_shardctrler::api::command::ChangeReplicas;
 use flotilla_shardctrler::api::{ChangeCause, GroupRecord, NodeRecord, Registry, Replica, ReplicaChange};
-use flotilla_shardctrler::leader_balance::{self, GroupLeader};
+use flotilla_shardctrler::leader_balance::{self, GroupLeader, LeaderTransfer, Speeds};
 use flotilla_shardctrler::placement::{self, Health, PlacementPlan, StoppedReplicaHealth};
 use flotilla_test_support::cpu_time::thread_cpu_time;
 use proptest::prelude::*;
@@ -46,6 +46,16 @@ fn balance(
     is_leader: impl Fn(&GroupRecord, u64) -> bool,
 ) -> Option<ChangeReplicas> {
     placement::balance(registry, health, &StoppedReplicaHealth::new(), is_leader)
+}
+
+/// Calls `leader_balance::plan_transfers` with replicas that are all fast and able to lead.
+fn plan_transfers(
+    registry: &Registry,
+    leaders: &BTreeMap<u64, GroupLeader>,
+    pinned: &BTreeSet<u64>,
+    transfers_max: usize,
+) -> Vec<LeaderTransfer> {
+    leader_balance::plan_transfers(registry, leaders, pinned, &Speeds::default(), |_, _| true, transfers_max)
 }
 
 /// Generates a registry with random zones (0 means no zone), drained nodes and replica sets.
@@ -268,17 +278,17 @@ proptest! {
                 (group.gid, GroupLeader { node, load: *load })
             }).collect();
         let pinned = BTreeSet::new();
-        let can_lead = |_: &GroupRecord, _: u64| true;
-        let concurrent = leader_balance::plan_transfers(&registry, &leaders, &pinned, can_lead, 4);
+        let concurrent = plan_transfers(&registry, &leaders, &pinned, 4);
         let groups: BTreeSet<u64> = concurrent.iter().map(|transfer| transfer.gid).collect();
         prop_assert_eq!(groups.len(), concurrent.len(), "two transfers for one group: {:?}", concurrent);
         let mut moves = 0;
         loop {
-            let next = leader_balance::plan_transfers(&registry, &leaders, &pinned, can_lead, 1);
+            let next = plan_transfers(&registry, &leaders, &pinned, 1);
             let Some(transfer) = next.first() else { break };
             let group = registry.group(transfer.gid).expect("in the registry");
             prop_assert!(group.has_replica_on(transfer.to) && leaders[&transfer.gid].node == transfer.from);
-            let for_count = leader_count(&leaders, transfer.from) >= leader_count(&leaders, transfer.to) + 2;
+            let for_count = leader_count(&leaders, transfer.from)
+                > leader_count(&leaders, transfer.to) + weight(transfer.gid);
             let heavier = |leaders: &BTreeMap<u64, GroupLeader>| {
                 Some(leader_load(leaders, transfer.from)?.max(leader_load(leaders, transfer.to)?))
             };
@@ -295,13 +305,14 @@ proptest! {
             prop_assert!(moves <= 200, "the planner does not converge");
         }
         loop {
-            let next = leader_balance::plan_transfers(&registry, &leaders, &pinned, can_lead, 2);
+            let next = plan_transfers(&registry, &leaders, &pinned, 2);
             let Some(first) = next.first() else { break };
             let heavier = |leaders: &BTreeMap<u64, GroupLeader>| {
                 Some(leader_load(leaders, first.from)?.max(leader_load(leaders, first.to)?))
             };
             let before = heavier(&leaders);
-            let is_swap = next.len() == 2 && (next[1].to, next[1].from) == (first.from, first.to);
+            let is_swap = next.len() == 2 && (next[1].to, next[1].from) == (first.from, first.to)
+                && next.iter().all(|transfer| transfer.gid != 0);
             for transfer in &next {
                 leaders.get_mut(&transfer.gid).expect("the group has a leader").node = transfer.to;
             }
@@ -316,14 +327,14 @@ proptest! {
                 let from_count = leader_count(&leaders, *node);
                 let to_count = leader_count(&leaders, other);
                 prop_assert!(
-                    from_count <= to_count + 1,
+                    from_count <= to_count + weight(*gid),
                     "the leader of group {} should have moved to node {}",
                     gid,
                     other,
                 );
                 let drained = registry.node(*node).expect("in the registry").drained;
                 prop_assert!(!drained || other == *node, "a drained node leads");
-                if from_count == to_count + 1
+                if from_count == to_count + weight(*gid)
                     && let (Some(own), Some(from), Some(to)) =
                         (*own, leader_load(&leaders, *node), leader_load(&leaders, other))
                 {
@@ -375,8 +386,13 @@ fn balancing_moves_followers_first_and_pauses_for_suspect_nodes() {
 }
 
 /// Returns the number of groups that `node` leads.
+/// The controller's leader counts half.
+fn weight(gid: u64) -> usize {
+    if gid == 0 { 1 } else { 2 }
+}
+
 fn leader_count(leaders: &BTreeMap<u64, GroupLeader>, node: u64) -> usize {
-    leaders.values().filter(|leaders| leaders.node == node).count()
+    leaders.iter().filter(|(_, leader)| leader.node == node).map(|(gid, _)| weight(*gid)).sum()
 }
 
 /// Returns the total load of the groups that `node` leads, or `None` if any of them is unmeasured.
@@ -400,7 +416,7 @@ fn busy_leader_is_isolated_once_all_loads_are_known() {
     let next = |idle: Option<u64>| {
         let leaders = [(1, 1, Some(900)), (2, 1, Some(300)), (3, 2, idle)];
         let leaders = leaders.map(|(gid, node, load)| (gid, GroupLeader { node, load })).into();
-        let transfers = leader_balance::plan_transfers(&registry, &leaders, &BTreeSet::new(), |_, _| true, 4);
+        let transfers = plan_transfers(&registry, &leaders, &BTreeSet::new(), 4);
         transfers.iter().map(|item| (item.gid, item.from, item.to)).collect::<Vec<_>>()
     };
     assert_eq!(next(Some(100)), [(2, 1, 2)], "the node loads become 900 and 400");
@@ -423,10 +439,10 @@ fn busy_leaders_are_separated_by_a_swap() {
         let leaders = [(1, 1, 900), (2, 1, second), (3, 2, 30), (4, 2, 10)];
         let leaders = leaders.map(|(gid, node, load)| (gid, GroupLeader { node, load: Some(load) })).into();
         let pinned = pinned.iter().copied().collect();
-        let transfers = leader_balance::plan_transfers(&registry, &leaders, &pinned, |_, _| true, max);
+        let transfers = plan_transfers(&registry, &leaders, &pinned, max);
         transfers.iter().map(|item| (item.gid, item.to)).collect::<Vec<_>>()
     };
-    assert_eq!(next(800, &[], 4), [(1, 2), (3, 1)], "one swap gives loads of 830 and 910");
+    assert_eq!(next(800, &[], 4), [(2, 2), (4, 1)], "one swap gives loads of 910 and 830");
     assert_eq!(next(800, &[1, 4], 4), [(2, 2), (3, 1)], "pinned groups are not swapped");
     assert!(next(800, &[], 1).is_empty(), "a swap needs two transfers");
     assert!(next(100, &[], 4).is_empty(), "lowering the peak load from 1000 to 910 is too small a gain");
@@ -442,15 +458,73 @@ fn leaders_move_along_a_chain_to_a_node_that_shares_no_group() {
         let mut leaders: BTreeMap<u64, GroupLeader> = leaders.into();
         leaders.extend(controller.map(|leader| (0, leader)));
         let pinned = pinned.iter().copied().collect();
-        let transfers = leader_balance::plan_transfers(&registry, &leaders, &pinned, |_, _| true, 4);
+        let transfers = plan_transfers(&registry, &leaders, &pinned, 4);
         transfers.iter().map(|item| (item.gid, item.to)).collect::<Vec<_>>()
     };
     let on_node_3 = |load| Some(GroupLeader { node: 3, load });
     assert_eq!(next(None, &[]), [(2, 2), (3, 3)], "the nodes lead 2, 1 and 0 groups");
     assert!(next(None, &[3]).is_empty(), "a pinned group breaks the chain");
-    assert_eq!(next(on_node_3(Some(1)), &[]), [(2, 2), (3, 3)], "node 3 leads only the controller");
-    assert!(next(on_node_3(Some(90)), &[]).is_empty(), "from 200 to 190 is too small a gain");
-    assert!(next(on_node_3(None), &[]).is_empty(), "an unmeasured node may be equally busy");
+    assert_eq!(next(on_node_3(None), &[]), [(2, 2), (3, 3)], "node 3 leads only the controller");
+}
+
+/// Six nodes, and groups on three consecutive ones each. It tries every choice of leaders, with any two
+/// groups busy and with all of them.
+#[test]
+fn busy_groups_end_up_on_different_nodes_wherever_their_leaders_start() {
+    let hosts = |gid: u64| [0, 1, 2].map(|step| 1 + (gid + step) % 6);
+    let groups = (0..=6).map(|gid| group(gid, &hosts(gid))).collect();
+    let registry = Registry { nodes: (1..=6).map(node).collect(), groups, ..Registry::default() };
+    for (choice, busy) in (0..3usize.pow(7)).zip([&[1, 2][..], &[1, 3], &[1, 2, 3, 4, 5, 6]].iter().cycle()) {
+        let leader = |gid: u64| {
+            let node = hosts(gid)[choice / 3usize.pow(gid as u32) % 3];
+            (gid, GroupLeader { node, load: Some(if busy.contains(&gid) { 5000 } else { 200 }) })
+        };
+        let mut leaders: BTreeMap<_, _> = (0..=6).map(leader).collect();
+        for _ in 0..4 {
+            for transfer in plan_transfers(&registry, &leaders, &BTreeSet::new(), 4) {
+                leaders.entry(transfer.gid).and_modify(|leader| leader.node = transfer.to);
+            }
+        }
+        assert_eq!(plan_transfers(&registry, &leaders, &BTreeSet::new(), 4), [], "{leaders:?}");
+        let nodes: BTreeSet<u64> = busy.iter().map(|gid| leaders[gid].node).collect();
+        assert_eq!(nodes.len(), busy.len(), "{leaders:?}");
+    }
+}
+
+#[test]
+fn busy_leaders_are_separated_by_a_cycle_if_no_two_nodes_can_swap() {
+    let groups = [(1, [1, 2]), (2, [1, 2]), (3, [2, 3]), (4, [2, 3]), (5, [3, 1]), (6, [3, 1])];
+    let leader = |(gid, [node, _]): (u64, [u64; 2])| {
+        (gid, GroupLeader { node, load: Some(if gid < 3 { 900 } else { 10 }) })
+    };
+    let leaders = groups.map(leader).into();
+    let groups = groups.map(|(gid, nodes)| group(gid, &nodes)).into();
+    let registry = Registry { nodes: (1..=3).map(node).collect(), groups, ..Registry::default() };
+    let transfers = plan_transfers(&registry, &leaders, &BTreeSet::new(), 4);
+    assert_eq!(transfers.iter().map(|it| (it.gid, it.to)).collect::<Vec<_>>(), [(1, 2), (3, 3), (5, 1)]);
+}
+
+#[test]
+fn leaders_leave_a_slow_node_and_go_to_one_only_if_they_must() {
+    let groups = (1..=3).map(|gid| group(gid, &[1, 2, 3])).collect();
+    let mut registry = Registry { nodes: (1..=3).map(node).collect(), groups, ..Registry::default() };
+    let next = |registry: &Registry, nodes: [u64; 3], pinned: &[u64], speeds: &Speeds| {
+        let leaders = (1..).zip(nodes.map(|node| GroupLeader { node, load: Some(1) })).collect();
+        let pinned = pinned.iter().copied().collect();
+        let transfers = leader_balance::plan_transfers(registry, &leaders, &pinned, speeds, |_, _| true, 4);
+        transfers.iter().map(|item| (item.gid, item.to)).collect::<Vec<_>>()
+    };
+    let slow = Speeds { slow: [(1, 3), (2, 3), (3, 3)].into(), ..Speeds::default() };
+    assert_eq!(next(&registry, [1, 2, 3], &[], &slow), [(3, 1)]);
+    assert_eq!(next(&registry, [1, 2, 3], &[3], &slow), [], "an operator chose node 3");
+    assert_eq!(next(&registry, [1, 2, 1], &[], &slow), []);
+    let backing_off = Speeds { backing_off: [3].into(), ..Speeds::default() };
+    assert_eq!(next(&registry, [1, 2, 1], &[], &backing_off), []);
+    assert_eq!(next(&registry, [1, 2, 3], &[], &backing_off), []);
+    registry.nodes[0].drained = true;
+    assert_eq!(next(&registry, [1, 2, 2], &[], &slow), [(1, 2)]);
+    registry.nodes[1].drained = true;
+    assert_eq!(next(&registry, [1, 3, 3], &[], &slow), [(1, 3)], "no other node is left");
 }
 
 fn node(node: u64) -> NodeRecord {
@@ -597,7 +671,7 @@ fn planning_is_fast_for_1000_nodes_and_groups() {
         let start = thread_cpu_time();
         let changes = plan(&registry, &health, 2).changes;
         let balancing_change = balance(&registry, &health, |_, _| false);
-        let transfers = leader_balance::plan_transfers(&registry, &leaders, &BTreeSet::new(), |_, _| true, 4);
+        let transfers = plan_transfers(&registry, &leaders, &BTreeSet::new(), 4);
         let elapsed = thread_cpu_time() - start;
         println!("zones {zones:?}: {elapsed:?}");
         assert_eq!((changes.len(), balancing_change.is_some(), transfers.len()), (0, zones[1] == "a", 4));

@@ -23,6 +23,7 @@ mod disk_space;
 mod full;
 mod initial_members;
 mod latency;
+mod leaders;
 mod load;
 mod locks;
 mod many_groups;

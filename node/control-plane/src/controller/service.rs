@@ -506,7 +506,8 @@ impl ShardCtrlerService for ControllerHandler {
             heartbeat.check_sender(&caller, self.context.env.tls.as_ref(), &request.get_ref().signed_copy)?;
         }
         let Some(group) = self.leader_replica() else {
-            return Ok(Response::new(NodeHeartbeatResponse { leader: Some(self.leader_hint()) }));
+            let leader = Some(self.leader_hint());
+            return Ok(Response::new(NodeHeartbeatResponse { leader, slow_nodes: Vec::new() }));
         };
         let heartbeat = request
             .into_inner()
@@ -519,7 +520,7 @@ impl ShardCtrlerService for ControllerHandler {
         }
         // The sender takes an answer to mean that it is in contact with a quorum.
         let leader = (!group.has_quorum()).then(|| self.leader_hint());
-        Ok(Response::new(NodeHeartbeatResponse { leader }))
+        Ok(Response::new(NodeHeartbeatResponse { leader, slow_nodes: self.scheduler.liveness.slow_nodes() }))
     }
 
     async fn get_scheduler_status(

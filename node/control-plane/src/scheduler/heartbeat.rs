@@ -7,11 +7,12 @@ use flotilla_node_data::NodeContext;
 use flotilla_node_data::replica::HostedReplica;
 use flotilla_proto::ctrl_v1::{NodeHeartbeat, NodeUsage, node_heartbeat};
 use flotilla_raft_store::{DiskPressure, Group, ReplicaId, StallCause};
-use flotilla_types::{StateMachine, cluster_version};
+use flotilla_types::{NodeId, StateMachine, cluster_version};
 use tokio::time::timeout_at;
 use tracing::debug;
 
 use super::liveness::Liveness;
+use super::slow_nodes::{self, Backoff};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -27,9 +28,10 @@ impl HeartbeatSender {
     /// Runs until the node stops.
     pub async fn run(self) {
         let mut topology_rx = self.context.topology.watch();
+        let mut backoff = Backoff::default();
         loop {
             let reported = self.context.topology.current().access_revision();
-            self.send().await;
+            self.send(&mut backoff).await;
             // New access rules are reported at once, because the admin who changed them is waiting.
             let changed = topology_rx.wait_for(|cached| cached.access_revision() != reported);
             drop(timeout_at(self.context.store.aligned_deadline(HEARTBEAT_INTERVAL), changed).await);
@@ -37,14 +39,28 @@ impl HeartbeatSender {
     }
 
     /// Sends one heartbeat.
-    pub async fn send(&self) {
-        let heartbeat = self.message();
+    pub async fn send(&self, backoff: &mut Backoff) {
+        let mut heartbeat = self.message();
+        backoff.observe_leaders(heartbeat.groups.iter().filter(|group| group.is_leader).count());
+        heartbeat.delays = slow_nodes::own_delays(&self.context, backoff);
         // A leader that is cut off from its followers keeps its role, and may reach its successor by a relay.
-        if self.context.replicas.controller().is_some_and(|group| group.is_leader() && group.has_quorum()) {
+        let controller = self.context.replicas.controller();
+        let slow = if controller.is_some_and(|group| group.is_leader() && group.has_quorum()) {
             self.liveness.record_heartbeat(heartbeat);
-        } else if let Err(status) = self.context.controller.node_heartbeat(&heartbeat).await {
-            debug!(message = status.message(), "heartbeat not delivered to the controller's leader");
-        }
+            self.liveness.slow_nodes()
+        } else {
+            match self.context.controller.node_heartbeat(&heartbeat).await {
+                Ok(slow) => slow,
+                Err(status) => {
+                    return debug!(
+                        message = status.message(),
+                        "heartbeat not delivered to the controller's leader"
+                    );
+                }
+            }
+        };
+        backoff.is_slow = slow.contains(&self.context.identity.node.get());
+        self.context.store.set_slow_nodes(slow.into_iter().map(NodeId).collect());
     }
 
     fn message(&self) -> NodeHeartbeat {
@@ -59,6 +75,7 @@ impl HeartbeatSender {
             groups: groups.collect(),
             broken_links: self.context.links.broken_ms().into_keys().collect(),
             access_revision: self.context.topology.confirmed_access_revision(),
+            delays: None,
             stopping: replicas.is_shutting_down(),
             disk_low: self.context.store.space().pressure() != DiskPressure::None,
             stopped_gids: replicas.errors().keys().map(|gid| gid.get()).collect(),

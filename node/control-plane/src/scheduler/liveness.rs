@@ -7,13 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{GroupRecord, NodeHeartbeat, NodeUsage, node_heartbeat};
+use flotilla_proto::ctrl_v1::{GroupRecord, NodeHeartbeat, NodeUsage, Registry, node_heartbeat};
 use flotilla_raft_store::LEADER_LAG_MAX;
-use flotilla_shardctrler::leader_balance::{GroupLeader, LeaderTransfer};
+use flotilla_shardctrler::leader_balance::{GroupLeader, LeaderTransfer, Speeds};
 use flotilla_shardctrler::placement::Health;
 use flotilla_types::GroupId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use super::slow_nodes;
 
 /// How long after its last heartbeat a node still counts as alive.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,6 +50,8 @@ struct LivenessState {
     recent_transfers: BTreeMap<u64, (Instant, u64)>,
     /// The time of the latest failed transfer, by gid and target node.
     failed_transfers: BTreeMap<(u64, u64), Instant>,
+    /// The nodes with a slow replica, as of the scheduler's latest poll.
+    slow_nodes: BTreeSet<u64>,
     blockers: Vec<String>,
 }
 
@@ -110,7 +114,7 @@ impl Liveness {
     }
 
     /// Forgets the heartbeats of the nodes that are not in `registry`.
-    pub fn retain_registered(&self, registry: &flotilla_proto::ctrl_v1::Registry) {
+    pub fn retain_registered(&self, registry: &Registry) {
         let mut state = self.0.lock();
         state.nodes.retain(|node, _| registry.node(*node).is_some());
         state.leader_claims.retain(|(_, _, node, _)| registry.node(*node).is_some());
@@ -252,6 +256,19 @@ impl Liveness {
             })
     }
 
+    /// Compares the replicas of each group, and updates [`Self::slow_nodes`].
+    pub fn assess_speeds(&self, registry: &Registry) -> Speeds {
+        let mut state = self.0.lock();
+        let speeds = slow_nodes::assess(registry, |node| state.live_heartbeat(node));
+        state.slow_nodes = speeds.slow.iter().map(|(_, node)| *node).collect();
+        speeds
+    }
+
+    /// Returns the nodes that are much slower than another replica of one of their groups.
+    pub fn slow_nodes(&self) -> Vec<u64> {
+        self.0.lock().slow_nodes.iter().copied().collect()
+    }
+
     /// If the group's leader has broken links to its replicas, returns the transfer to the node in `nodes`
     /// that has the fewest. Each such transfer lowers their number, so leaders do not flap.
     pub fn transfer_to_better_connected(
@@ -263,7 +280,9 @@ impl Liveness {
         let broken = |node: u64| self.0.lock().broken_links(group, node);
         let current = Some(broken(from)).filter(|count| *count > 0)?;
         let better = nodes.filter(|node| broken(*node) < current && self.can_lead(group, *node));
-        Some(LeaderTransfer { gid: group.gid, from, to: better.min_by_key(|node| broken(*node))? })
+        let slow = self.slow_nodes();
+        let to = better.min_by_key(|node| (broken(*node), slow.contains(node)))?;
+        Some(LeaderTransfer { gid: group.gid, from, to })
     }
 
     /// Records a successful leader transfer of group `gid` to `node`.

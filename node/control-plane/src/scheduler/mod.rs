@@ -30,6 +30,7 @@ pub mod liveness;
 pub mod node_admission;
 mod reachability;
 pub mod rebalance;
+pub mod slow_nodes;
 mod stopped_replicas;
 
 use std::collections::BTreeMap;
@@ -336,7 +337,9 @@ impl SchedulerLoop {
         );
         let leaders = liveness.leaders(active_groups.clone(), cost);
         let can_lead = |group: &_, node| liveness.can_lead(group, node);
-        let transfers = leader_balance::plan_transfers(registry, &leaders, &pinned, can_lead, TRANSFERS_MAX);
+        let speeds = liveness.assess_speeds(registry);
+        let transfers =
+            leader_balance::plan_transfers(registry, &leaders, &pinned, &speeds, can_lead, TRANSFERS_MAX);
         let drained = |node| registry.node(node).is_some_and(|record| record.drained);
         let (evictions, balancing): (Vec<LeaderTransfer>, Vec<LeaderTransfer>) =
             transfers.into_iter().partition(|transfer| drained(transfer.from));
@@ -345,14 +348,18 @@ impl SchedulerLoop {
         }
         let mut due = evictions;
         let mut pending = None;
-        if let Some(&LeaderTransfer { gid, to, .. }) = balancing.first()
+        if let Some(&LeaderTransfer { gid, from, to }) = balancing.first()
             && !policy.balance_leaders_after.is_zero()
         {
             let since = *self.leaders_unbalanced_since.get_or_insert_with(Instant::now);
             let remaining = policy.balance_leaders_after.saturating_sub(since.elapsed());
             let group = format::group(gid);
             let delay = format::duration(remaining);
-            pending = Some(format!("node {to} will lead {group} in {delay} (balance-leaders-after)"));
+            let reason = match speeds.slow.contains(&(gid, from)) {
+                true => format!(", because the disk or the links of node {from} are slow"),
+                false => String::new(),
+            };
+            pending = Some(format!("node {to} will lead {group} in {delay} (balance-leaders-after){reason}"));
             due.extend(balancing.into_iter().filter(|_| remaining.is_zero()));
         }
         self.scheduler.balancing.lock().leader = pending;

@@ -138,14 +138,16 @@ impl ControllerClient {
     }
 
     /// Sends this node's heartbeat to the controller's leader.
+    /// Returns the nodes that the scheduler considers slow.
     ///
     /// # Errors
     /// Fails if no leader replies.
-    pub async fn node_heartbeat(&self, heartbeat: &NodeHeartbeat) -> Result<(), Status> {
+    pub async fn node_heartbeat(&self, heartbeat: &NodeHeartbeat) -> Result<Vec<u64>, Status> {
         let signed_copy = heartbeat.signed_copy(self.env.tls.as_ref());
-        self.call_leader(NodeHeartbeatRequest { heartbeat: Some(heartbeat.clone()), signed_copy }).await?;
+        let request = NodeHeartbeatRequest { heartbeat: Some(heartbeat.clone()), signed_copy };
+        let response = self.call_leader(request).await?;
         *self.leader_answered_at.lock() = Some(tokio::time::Instant::now());
-        Ok(())
+        Ok(response.slow_nodes)
     }
 
     /// Asks the node at `address` to transfer the leadership of a group that it leads.
