@@ -10,9 +10,9 @@ const WINDOW_MINUTES_MAX = 5;
 /** A line is interrupted between samples that are further apart than this. */
 const GAP_MS = 7000;
 
-const latencySeries = (operation, color) => [
-  { name: "p50", field: `${operation}_p50_ms`, class: `${color} filled` },
-  { name: "p99", field: `${operation}_p99_ms`, class: color },
+const latencySeries = (operation) => [
+  { name: "p50", field: `${operation}_p50_ms`, class: "p50 filled" },
+  { name: "p99", field: `${operation}_p99_ms`, class: "p99" },
 ];
 
 const CHARTS = [
@@ -32,14 +32,14 @@ const CHARTS = [
     title: "Read latency",
     format: latency,
     nothing: "No reads",
-    series: latencySeries("read", "reads"),
+    series: latencySeries("read"),
   },
   {
     id: "write-latency",
     title: "Write latency",
     format: latency,
     nothing: "No writes",
-    series: latencySeries("write", "writes"),
+    series: latencySeries("write"),
   },
 ];
 

@@ -35,10 +35,13 @@ function replicaChip(replica) {
   return h("span", { key: node, class: `chip ${style}`, role: "img", title: description }, mark, node, note);
 }
 
-/** Returns by how many log entries the slowest replica trails the leader, or null if that is unknown. */
-function largestLag({ replicas }) {
-  const lags = replicas.map(({ lag }) => lag).filter((lag) => lag != null);
-  return lags.length > 0 ? Math.max(...lags) : null;
+/** Shows by how many log entries the slowest replica trails the leader. */
+function largestLag({ leader, replicas }) {
+  if (leader == null) return count(null);
+  // A leader knows only the lag of the replicas that have answered it in its term.
+  const silent = replicas.find(({ lag }) => lag == null);
+  if (silent) return h("span", { title: `Node ${silent.node} has not answered this leader` }, "unknown");
+  return count(Math.max(0, ...replicas.map(({ lag }) => lag)));
 }
 
 /** Shows for how long the oldest prepared transaction has held its locks. */
@@ -78,7 +81,7 @@ const view = memo(({ groups, admin }) => {
       cell: ({ replicas }) =>
         h("span", { class: "chips" }, replicas.toSorted((a, b) => a.node - b.node).map(replicaChip)),
     },
-    { title: "Lag (entries)", class: "number wide", cell: (group) => count(largestLag(group)) },
+    { title: "Lag (entries)", class: "number wide", cell: largestLag },
     { title: "Term", class: "number wide", cell: ({ term }) => count(term) },
     { title: "Shards", class: "number wide", cell: data("shards", count) },
     { title: "Keys", class: "number wide", cell: data("keys", count) },

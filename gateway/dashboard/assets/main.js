@@ -12,6 +12,7 @@ import { keys, openKeys } from "./keys.js";
 import { login } from "./login.js";
 import { moves, recordArrivals } from "./moves.js";
 import { nodes } from "./nodes.js";
+import { scheduler } from "./scheduler.js";
 import { shardMap } from "./shard-map.js";
 import { empty } from "./widgets.js";
 
@@ -44,6 +45,7 @@ function overviewPage(overview) {
     continuousBackup(overview),
     charts(overview),
     h("div", { key: "placement", class: "placement" }, shardMap(overview), moves(overview)),
+    scheduler(overview),
     nodes(overview),
     groups(overview),
     recentEvents(overview),

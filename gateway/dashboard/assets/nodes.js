@@ -5,6 +5,9 @@ import { h, memo } from "./dom.js";
 import { bytes, count, duration } from "./format.js";
 import { Filter, badge, bar, button, card, table, worstFirst } from "./widgets.js";
 
+/** From this use on, balancing moves no shards to the groups that a node leads. */
+const BUSY_CPU_PERCENT = 90;
+
 const filter = new Filter("Filter the nodes");
 
 function statusOf(node) {
@@ -12,6 +15,12 @@ function statusOf(node) {
   if (node.disk_state === "full") return { tone: "critical", label: "Disk full" };
   if (node.disk_state === "low") return { tone: "warning", label: "Low on disk" };
   return node.draining ? { tone: "info", label: "Draining" } : { tone: "ok", label: "Up" };
+}
+
+function cpu({ cpu_percent: percent }) {
+  if (percent == null) return count(null);
+  const text = percent >= BUSY_CPU_PERCENT ? badge("warning", `${percent}%`) : `${percent}%`;
+  return h("span", { class: "cpu", title: "Of the CPUs that the node may use" }, text);
 }
 
 function disk({ node, disk_free_bytes: free, disk_total_bytes: total, disk_state }) {
@@ -43,10 +52,12 @@ const view = memo(({ nodes, groups, admin }) => {
     { title: "Status", cell: ({ status, error }) => h("span", { title: error }, badge(status.tone, status.label)) },
     { title: "Address", class: "wide", cell: ({ address }) => address },
     nodes.some(({ zone }) => zone) && { title: "Zone", class: "wide", cell: ({ zone }) => zone || count(null) },
-    { title: "Version", class: "wide", cell: ({ version }) => version ?? count(null) },
+    { title: "Version", class: "widest", cell: ({ version }) => version ?? count(null) },
     { title: "Uptime", class: "number wide", cell: ({ uptime_ms }) => duration(uptime_ms) },
     { title: "Replicas", class: "number", cell: ({ replicas }) => count(replicas) },
     { title: "Leaders", class: "number", cell: ({ leaders }) => count(leaders) },
+    { title: "Requests/s", class: "number wide", cell: ({ requests_per_second }) => count(requests_per_second) },
+    { title: "CPU", class: "number wide", cell: cpu },
     { title: "Memory", class: "number wide", cell: ({ memory_bytes }) => bytes(memory_bytes) },
     { title: "Storage", class: "number wide", cell: ({ storage_bytes }) => bytes(storage_bytes) },
     { title: "Disk", class: "indented wide", cell: disk },

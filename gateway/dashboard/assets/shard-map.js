@@ -61,7 +61,7 @@ const view = memo((overview) => {
       map,
       rows.map((row) => groupRow(row, measure, top)),
     ),
-    legend(measure, top),
+    legend(measure, top, overview.hot_shards.length > 0),
     h(
       "div",
       { id: "selection" },
@@ -71,13 +71,13 @@ const view = memo((overview) => {
 });
 
 /** Returns the cells of each group. Shards without an owner are in a row with gid 0. */
-function rowsOf({ groups, shards, moves }) {
+function rowsOf({ groups, shards, moves, hot_shards }) {
   const rows = new Map(groups.filter(({ gid }) => gid !== 0).map(({ gid }) => [gid, []]));
   const add = (gid, cell) => (rows.get(gid) ?? rows.set(gid, []).get(gid)).push(cell);
   const movesByShard = new Map(moves.map((move) => [move.shard, move]));
   for (const shard of shards) {
     const move = movesByShard.get(shard.shard);
-    add(shard.owner, { shard, move });
+    add(shard.owner, { shard, move, isHot: hot_shards.some((hot) => hot.shard === shard.shard) });
     for (const gid of move ? [move.from, move.to] : []) {
       if (gid !== shard.owner && gid !== 0) add(gid, { shard, move, isPlaceholder: true });
     }
@@ -114,25 +114,26 @@ function heatClass(value, peak) {
   return `heat-${Math.min(Math.floor(Math.sqrt(value / (peak || 1)) * HEAT_LEVELS), HEAT_LEVELS - 1)}`;
 }
 
-function cell({ shard, move, isPlaceholder }, gid, heat) {
+function cell({ shard, move, isHot, isPlaceholder }, gid, heat) {
   const number = shard.shard;
   const common = { key: number, "data-shard": number };
   if (isPlaceholder) {
     const style = { "--copied": `${gid === move.to ? (move.percent ?? 0) : 0}%` };
     return h("span", { ...common, class: "cell placeholder", style, "aria-hidden": true }, number);
   }
+  const states = [move && "moving", isHot && "overloads its group", !isAvailable(shard) && "not served"];
   const props = {
     ...common,
     id: `shard-${number}`,
-    class: classes("cell", heat, move && "moving", !isAvailable(shard) && "unserved"),
+    class: classes("cell", heat, move && "moving", isHot && "hot", !isAvailable(shard) && "unserved"),
     role: "option",
-    "aria-label": `Shard ${number}${move ? ", moving" : ""}${isAvailable(shard) ? "" : ", not served"}`,
+    "aria-label": [`Shard ${number}`, ...states.filter(Boolean)].join(", "),
     "aria-selected": number === selected,
   };
   return h("span", props, number);
 }
 
-function legend(measure, top) {
+function legend(measure, top, hasHotShard) {
   const swatch = (name) => h("span", { class: `cell ${name}` });
   const levels = Array.from({ length: HEAT_LEVELS }, (_, level) => swatch(`heat-${level}`));
   return h(
@@ -141,6 +142,7 @@ function legend(measure, top) {
     h("li", null, swatch("moving"), "Moving"),
     h("li", null, swatch("placeholder"), "Copy in the other group"),
     h("li", null, swatch("unserved"), "Not served"),
+    hasHotShard && h("li", null, swatch("hot"), "Overloads its group"),
     measure &&
       h(
         "li",
@@ -161,6 +163,7 @@ function canMove(shard, { admin, groups, moves }) {
 
 function details(shard, overview) {
   const move = overview.moves.find((move) => move.shard === shard.shard);
+  const hot = overview.hot_shards.find((hot) => hot.shard === shard.shard);
   return [
     h("h3", null, `Shard ${shard.shard}`),
     facts([
@@ -169,12 +172,18 @@ function details(shard, overview) {
       ["Size", bytes(shard.bytes)],
       ["Load", MEASURES.Load.format(shard.ops_per_second)],
     ]),
+    hot && badge("warning", `${hot.traffic_percent}% of all traffic`),
     !isAvailable(shard) && badge("critical", "Not served"),
     overview.admin &&
       button("Move…", () => canMove(shard, overview) && moveShard(shard, overview.groups), {
         "aria-disabled": !canMove(shard, overview),
       }),
+    hot?.busy_keys.length > 0 && h("p", { class: "busy-keys" }, "Busiest keys", hot.busy_keys.map(busyKey)),
   ];
+}
+
+function busyKey({ key, database, percent }) {
+  return h("span", null, h("code", null, key), ` ${percent}%`, database > 0 && ` (database ${database})`);
 }
 
 /** A field that selects a shard by its number, for cells that are too small to show theirs. */

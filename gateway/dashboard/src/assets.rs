@@ -33,6 +33,7 @@ const FILES: &[(&str, &str)] = files![
     "moves.js",
     "nodes.js",
     "overview.css",
+    "scheduler.js",
     "shard-map.js",
     "theme.css",
     "widgets.css",

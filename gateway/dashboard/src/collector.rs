@@ -36,6 +36,8 @@ pub struct Collection {
     pub view: ClusterView,
     /// The operations per second on each shard that a leader has measured.
     pub shard_rates: BTreeMap<u32, f64>,
+    /// The requests per second of each node that has answered.
+    pub node_rates: BTreeMap<u64, f64>,
     pub traffic: Vec<Point>,
     /// The events of all nodes, each with its node, newest first.
     pub events: Vec<(u64, Event)>,
@@ -100,6 +102,7 @@ impl Source {
         let mut histories = self.histories.lock();
         histories.retain(|node, _| topology.registry.node(*node).is_some());
         let mut shard_rates = BTreeMap::new();
+        let mut node_rates = BTreeMap::new();
         let mut complete_until_ms = view.now_ms;
         for (node, received_ms, activity) in activities.into_iter().flatten() {
             let history = histories.entry(node).or_default();
@@ -107,6 +110,7 @@ impl Source {
                 complete_until_ms = complete_until_ms.min(received_ms.saturating_sub(latest.age_ms));
             }
             history.traffic.update(activity.traffic, received_ms);
+            node_rates.extend(history.traffic.latest_rate().map(|rate| (node, rate)));
             // A node that has restarted no longer has its earlier events.
             let oldest_ms = activity.events.last().map_or(u64::MAX, |event| event.at_ms);
             history.events.retain(|event| event.at_ms < oldest_ms);
@@ -126,7 +130,7 @@ impl Source {
         let mut events: Vec<_> = events.collect();
         events.sort_by_key(|(_, event)| Reverse(event.at_ms));
         events.truncate(EVENTS_MAX);
-        Arc::new(Collection { view, shard_rates, traffic, events, finished: Instant::now() })
+        Arc::new(Collection { view, shard_rates, node_rates, traffic, events, finished: Instant::now() })
     }
 
     async fn view(&self, topology: &TopologyView) -> ClusterView {

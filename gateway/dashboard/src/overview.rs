@@ -5,10 +5,11 @@ use std::sync::Arc;
 use axum::extract::{Extension, Json, State};
 use axum::response::{IntoResponse, Response};
 use flotilla_admin::health::{
-    ActiveMove, ClusterView, GroupHealth, ProbedNode, Problem, ShardHealth, assess,
+    ActiveMove, ClusterView, GroupHealth, HotShard, ProbedNode, Problem, ShardHealth, assess,
 };
 use flotilla_gateway::Error;
 use flotilla_gateway::http::ApiError;
+use flotilla_proto::format;
 use flotilla_proto::migration_v1::{CutoverState, GetBackupsResponse};
 use flotilla_server::auth::Caller;
 use flotilla_server::quota::{ClientQuota, Work};
@@ -34,6 +35,8 @@ struct Overview<'a> {
     groups: &'a [GroupHealth],
     shards: Vec<Shard<'a>>,
     moves: &'a [ActiveMove],
+    hot_shards: &'a [HotShard],
+    scheduler: Value,
     traffic: &'a [Point],
     /// Only for admins, because events and migrations quote paths, errors and the locations of backups.
     events: Option<Vec<Value>>,
@@ -82,16 +85,38 @@ fn render(dashboard: &Dashboard, caller: &Caller, collection: &Collection) -> Re
         admin,
         problems: &health.problems,
         config: view.config.as_ref().map(|config| config.num),
-        nodes: view.nodes.iter().map(|probed| node(view, probed)).collect(),
+        nodes: view.nodes.iter().map(|probed| node(view, probed, collection)).collect(),
         groups: &health.groups,
         shards: shards.collect(),
         moves: &health.moves,
+        hot_shards: &health.hot_shards,
+        scheduler: scheduler(view),
         traffic: &collection.traffic,
         events: admin.then(|| events.collect()),
         migrations: admin.then(|| dashboard.host.migrations()),
         continuous: view.backups.as_ref().filter(|_| admin).map(continuous),
     };
     Json(overview).into_response()
+}
+
+/// Describes what the scheduler moves or is about to move, and why.
+fn scheduler(view: &ClusterView) -> Value {
+    let changes = view.registry.groups.iter().filter_map(|group| {
+        let change = group.change.as_ref()?;
+        Some(json!({
+            "gid": group.gid,
+            "cause": format::change_cause(change.cause()),
+            "adding": (change.adding_node != 0).then_some(change.adding_node),
+            "removing": change.removing.iter().map(|replica| replica.node).collect::<Vec<_>>(),
+        }))
+    });
+    let status = view.scheduler.as_ref();
+    json!({
+        "replica_changes": changes.collect::<Vec<_>>(),
+        "balancing": status.map(|it| &it.balancing),
+        "shard_balancing": status.map(|it| &it.shard_balancing),
+        "shard_balancing_is_manual": status.map(|it| it.shard_balancing_is_manual),
+    })
 }
 
 /// Describes the continuous backup that the cluster writes or follows, and its cutover.
@@ -131,7 +156,7 @@ fn continuous(response: &GetBackupsResponse) -> Value {
 }
 
 /// Describes a node. The figures of an unreachable one are null.
-fn node(view: &ClusterView, probed: &ProbedNode) -> Value {
+fn node(view: &ClusterView, probed: &ProbedNode, collection: &Collection) -> Value {
     let record = view.registry.node(probed.node);
     let status = probed.status.as_ref().ok();
     let disk = status.and_then(|status| status.disk_status.as_ref());
@@ -144,6 +169,8 @@ fn node(view: &ClusterView, probed: &ProbedNode) -> Value {
         "error": probed.status.as_ref().err(),
         "version": status.map(|status| &status.version),
         "uptime_ms": status.map(|status| status.uptime_ms),
+        "cpu_percent": status.and_then(|status| status.cpu_percent),
+        "requests_per_second": status.and(collection.node_rates.get(&probed.node)),
         "memory_bytes": status.map(|status| status.memory_bytes),
         "storage_bytes": status.map(|status| status.storage_bytes),
         "disk_free_bytes": disk.map(|disk| disk.free_bytes),

@@ -44,6 +44,13 @@ impl NodeTraffic {
         self.0.extend(samples.into_iter().map(|sample| (now_ms.saturating_sub(sample.age_ms), sample)));
     }
 
+    /// Returns the requests per second in the latest sample, if there is one.
+    pub fn latest_rate(&self) -> Option<f64> {
+        let (end_ms, sample) = self.0.last()?;
+        let point = point(*end_ms, [sample].into_iter());
+        Some(rounded(point.reads_per_second + point.writes_per_second))
+    }
+
     fn covering(&self, at_ms: u64) -> Option<&TrafficSample> {
         let (end_ms, sample) = self.0.get(self.0.partition_point(|(end_ms, _)| *end_ms < at_ms))?;
         // Both times are rounded to milliseconds, which can leave a gap between consecutive samples.
@@ -133,6 +140,7 @@ mod tests {
         nodes[0].update(samples(&[200, 400, 600], 2000, 500), 11_000);
         nodes[1].update(samples(&[5, 10], 2500, 0), 10_900);
         assert_eq!(read_rates(&nodes, 10_500), [(6000, 102.0), (8000, 202.0), (10_000, 304.0)]);
+        assert_eq!(nodes.map(|node| node.latest_rate()), [Some(300.0), Some(4.0)]);
     }
 
     #[test]

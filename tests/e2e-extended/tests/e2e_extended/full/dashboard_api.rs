@@ -34,7 +34,10 @@ async fn overview_shows_the_traffic_and_events_of_another_node_also_after_it_fai
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    let is_busy = |it: &Value| has_writes(it) && is_positive(&it["shards"][0]["ops_per_second"]);
+    let is_busy = |it: &Value| {
+        let rates = [&it["shards"][0]["ops_per_second"], &it["nodes"][1]["requests_per_second"]];
+        has_writes(it) && rates.into_iter().all(is_positive)
+    };
     let busy = tokio::select! {
         busy = overview_when(&cluster, "the writes are shown", is_busy) => busy,
         () = writing => unreachable!(),
@@ -46,6 +49,7 @@ async fn overview_shows_the_traffic_and_events_of_another_node_also_after_it_fai
     let down = overview_when(&cluster, "node 2 is down", |it| it["nodes"][1]["reachable"] == false).await;
     assert!(has_writes(&down), "{down}");
     assert!(any(&down["events"], |it| it["node"] == 2 && it["event"] == "node_started"), "{down}");
+    assert!(down["nodes"][1]["requests_per_second"].is_null(), "{down}");
     assert_eq!(down["shards"][0]["served"], false);
 }
 

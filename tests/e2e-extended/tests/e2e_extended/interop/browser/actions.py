@@ -60,6 +60,9 @@ def shard_moves(page):
 def charts_show_the_writes(page):
     expect(page.locator("#write-latency .line").first).to_have_attribute("d", re.compile("^M"))
     expect(page.locator("#throughput .chart")).to_have_accessible_name(re.compile(r"highest value is (?!0\.$)"))
+    colors = page.locator("#write-latency .line").evaluate_all("all => all.map(it => getComputedStyle(it).stroke)")
+    assert len(set(colors)) == 2, colors
+    expect(row(page, "nodes", "Node 1").locator(".cpu")).to_have_text(re.compile(r"^\d+%$"))
 
 
 def leader_transfer(page):

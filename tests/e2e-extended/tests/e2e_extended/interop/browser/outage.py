@@ -2,7 +2,7 @@
 
 import re
 
-from harness import button, chromium, dashboard, expect, go_to, kill, put, restart, row, total
+from harness import button, chromium, dashboard, expect, flotilla, go_to, kill, put, restart, row, total
 
 
 def healthy(page):
@@ -13,6 +13,8 @@ def healthy(page):
 
 
 def one_node_is_down(page):
+    # Node 3 led group 1, so the new leader has never heard from it.
+    expect(row(page, "groups", "Group 1").get_by_title("Node 3 has not answered this leader")).to_have_text("unknown")
     expect(row(page, "nodes", "Node 3")).to_contain_text("Unreachable")
     expect(page.locator("#state")).to_have_text("Degraded")
     expect(page.locator(".problems")).to_contain_text(re.compile("node 3", re.I))
@@ -54,6 +56,8 @@ def own_node_is_down(page):
 with chromium() as browser, dashboard(browser) as page:
     put("greeting", b"hello")
     healthy(page)
+    expect(page.locator("#groups")).not_to_contain_text("unknown")
+    flotilla("ctl", "transfer-leader", 1, 3)
     kill(3)
     one_node_is_down(page)
     # Node 1 must have applied the write before it is alone. It has, once a later write to the key is committed.

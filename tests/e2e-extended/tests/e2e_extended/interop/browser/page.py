@@ -142,6 +142,7 @@ def large_cluster_with_hostile_messages(page):
     overview = page.request.get(f"{URLS[1]}/api/overview").json()
     node, group, shard = overview["nodes"][0], overview["groups"][1], overview["shards"][0]
     move = {"from": 1, "to": 2, "percent": 99, "bytes_done": 99, "bytes_remaining": 1, "last_error": MARKUP}
+    busy_key = {"key": MARKUP, "database": 2, "percent": 60}
     overview.update(
         nodes=[{**node, "node": n, "zone": MARKUP, "reachable": n != 77} for n in range(1, 101)],
         groups=[{**group, "gid": gid} for gid in range(129)],
@@ -150,6 +151,13 @@ def large_cluster_with_hostile_messages(page):
             {**move, "shard": 0, "source_phase": "Sealed", "target_phase": "Pulling"},
             {**move, "shard": 1, "source_phase": "Sealed", "target_phase": "GCing"},
         ],
+        hot_shards=[{"shard": 4095, "traffic_percent": 80, "busy_keys": [busy_key]}],
+        scheduler={
+            "shard_balancing": MARKUP,
+            "shard_balancing_is_manual": True,
+            "replica_changes": [{"gid": 3, "cause": "space", "adding": 4, "removing": [2]}],
+            "balancing": "node 2 will lead group 1",
+        },
         problems=[{"kind": MARKUP, "severity": "warning", "message": MARKUP, "next_step": f"`{MARKUP}`"}],
         events=[{"at_ms": 0, "node": 1, "level": "WARN", "event": MARKUP, "message": MARKUP}],
     )
@@ -157,10 +165,18 @@ def large_cluster_with_hostile_messages(page):
     expect(page.locator(".map [role=option]")).to_have_count(4096)
     expect(page.locator(".move [aria-current=step]")).to_have_text(["Handoff", "Cleanup"])
     expect(page.locator(".problems code")).to_have_text(MARKUP)
-    expect(page.locator("#injected")).to_have_count(0)
+    reasons = [
+        f"Suggestion{MARKUP}.",
+        "ReplicasGroup 3 moves a replica from node 2 to node 4, because node 2 is short of disk space.",
+        "NextNode 2 will lead group 1.",
+    ]
+    expect(page.locator("#scheduler li")).to_have_text(reasons)
     expect(page.locator("#nodes tbody tr").first).to_contain_text("Node 77")
     page.locator("#shards input").fill("4095")
     expect(page.locator("#selection")).to_contain_text("Shard 4095Group128")
+    expect(page.locator(".map .hot")).to_have_accessible_name("Shard 4095, overloads its group")
+    expect(page.locator(".busy-keys span")).to_have_text(f"{MARKUP} 60% (database 2)")
+    expect(page.locator("#injected")).to_have_count(0)
     page.locator("#groups input").fill("group 128")
     expect(page.locator("#groups tbody tr")).to_have_count(1)
 
