@@ -111,6 +111,10 @@ impl LogCompactor {
             let changed = tokio::select! {
                 biased;
                 changed = freed.changed() => changed,
+                () = self.peers.snapshot_progress.purge_deferred.notified() => {
+                    retry_at = Some(Instant::now());
+                    Ok(())
+                }
                 changed = raft_state.changed() => changed,
                 Some(()) = OptionFuture::from(retry_at.map(sleep_until)) => Ok(()),
             };

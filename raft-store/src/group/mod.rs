@@ -476,7 +476,11 @@ impl<M: StateMachine> Group<M> {
         let purge =
             if has_new_entries { compactor.snapshot_and_purge().await } else { compactor.purge().await };
         match purge {
-            PurgeOutcome::Done | PurgeOutcome::Deferred => Ok(()),
+            PurgeOutcome::Done => Ok(()),
+            PurgeOutcome::Deferred => {
+                self.inner.peers.snapshot_progress.purge_deferred.notify_one();
+                Ok(())
+            }
             PurgeOutcome::Stopped => {
                 Err(StoreError::Stopped { replica: self.id(), reason: self.stop_reason() })
             }

@@ -14,6 +14,8 @@ pub(crate) struct SnapshotProgress {
     abandoned: Mutex<BTreeSet<MemberId>>,
     /// Notified when a follower rejects a snapshot as corrupt.
     pub rejected_as_corrupt: Notify,
+    /// Notified when a requested snapshot has kept entries for a lagging member, to retry the purge.
+    pub purge_deferred: Notify,
 }
 
 struct SentSnapshot {
