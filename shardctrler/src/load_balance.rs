@@ -108,8 +108,8 @@ pub struct BalancePlan {
 /// The indexes of the two quantities.
 const TRAFFIC: usize = 0;
 const BYTES: usize = 1;
-/// The most targets, and the most shards for each, that the search for one move tries. The first nearly always
-/// fits, so this only bounds the time for a search that fails.
+/// The most targets, and the most shards for each, that the search for one move tries. The first nearly
+/// always fits, so this only bounds the time for a search that fails.
 const CANDIDATES_MAX: usize = 16;
 
 /// Plans moves between `groups`, which are keyed by gid. `shards` is indexed by shard. Shards of other groups
@@ -307,8 +307,8 @@ impl<'a> Planner<'a> {
         (other_bytes <= bytes / 2 && self.fits(other, source) && !self.is_overloaded(source)).then_some(other)
     }
 
-    /// Returns the traffic that a move for size may add to a group: it must neither pass the busiest group nor
-    /// come close to needing relief.
+    /// Returns the traffic that a move for size may add to a group: it must neither pass the busiest group
+    /// nor come close to needing relief.
     fn traffic_room(&self, gid: u64) -> u64 {
         let average = self.averages[TRAFFIC];
         let busiest = self.order[TRAFFIC].last().map_or(0, |(total, _)| *total);

@@ -87,7 +87,7 @@ fn backup_flags_accept_units_and_check_limits() {
 fn cluster_settings_are_validated_before_connecting() {
     let settings = |change| offline(&["ctl", "settings", "move-bytes-per-second=50MiB/s", change]);
     assert_fails(&settings("rebalance-pause=5m"), EXIT_UNREACHABLE, &[CLOSED_ENDPOINT]);
-    let expected = ["from 1s to 1d", "rebalance-pause=2m"];
+    let expected = ["from 1s to 1d", "rebalance-pause=30s"];
     assert_fails(&settings("rebalance-pause=2d"), EXIT_USAGE, &expected);
     assert_fails(&settings("node-lost-after=5s"), EXIT_USAGE, &["at least 8000 ms"]);
     assert_fails(&settings("moves=2"), EXIT_USAGE, &["unknown cluster setting", "moves-max"]);

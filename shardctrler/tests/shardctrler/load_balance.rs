@@ -121,7 +121,7 @@ proptest! {
             let moves = plan(&measured, &groups, TOLERANCE).moves;
             apply(&mut shards, &moves);
             let placement: Vec<u64> = shards.iter().map(|it| it.owner).collect();
-            prop_assert!(moves.is_empty() || placements.insert(placement), "{:?} restores a placement", moves);
+            prop_assert!(moves.is_empty() || placements.insert(placement), "{:?} goes back", moves);
         }
         // Noise can push a group just over the tolerance, which may then enable a move for another one.
         prop_assert!(placements.len() <= groups.len() + 1, "{} plans from noise alone", placements.len());
@@ -141,13 +141,18 @@ proptest! {
         let moves = plan(&shards, &groups, TOLERANCE).moves;
         for (gid, capacity) in &groups {
             let received = || moves.iter().filter(|it| it.to == *gid);
-            prop_assert!(received().map(|it| shards[it.shard as usize].bytes).sum::<u64>() <= capacity.room_bytes);
+            let bytes: u64 = received().map(|it| shards[it.shard as usize].bytes).sum();
+            prop_assert!(bytes <= capacity.room_bytes);
             prop_assert!(!capacity.is_overloaded || received().all(|it| it.reason == Reason::Space));
         }
     }
 
     #[test]
-    fn equally_hot_shards_are_spread_with_the_fewest_moves(count in 2u64..9, hot in 2u64..40, cold in 0u64..3) {
+    fn equally_hot_shards_are_spread_with_the_fewest_moves(
+        count in 2u64..9,
+        hot in 2u64..40,
+        cold in 0u64..3,
+    ) {
         let groups = groups(count);
         let mut shards = shards(&[(usize::try_from(hot).unwrap(), 1, 1000, 0)]);
         (1..=count).for_each(|gid| shards.extend(self::shards(&[(20, gid, cold, 0)])));

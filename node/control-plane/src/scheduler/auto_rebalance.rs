@@ -6,7 +6,7 @@
 //!
 //! None of this state is replicated. A new leader of the controller starts the wait again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flotilla_node_data::replica::Replicas;
@@ -31,6 +31,8 @@ const STEP_BYTES_MAX: u64 = 1 << 30;
 const STEP_SHARDS_MAX: usize = 128;
 /// How long a shard stays after its move, as a multiple of `rebalance-pause`.
 const SHARD_COOLDOWN_FACTOR: u32 = 10;
+/// How long the status outlives its measurements, unless shards are moving.
+const STATUS_MAX_AGE: Duration = Duration::from_secs(20);
 /// The most hot shards that the status names.
 const HOT_SHARDS_MAX: usize = 8;
 
@@ -58,6 +60,8 @@ pub async fn run(scheduler: Scheduler, replicas: Replicas) {
 #[derive(Default)]
 struct Rebalancer {
     status: Status,
+    /// When the latest plan was made.
+    planned_at: Option<Instant>,
     imbalances: Imbalances,
     /// The latest config at the previous poll.
     config: u64,
@@ -86,15 +90,20 @@ impl Rebalancer {
         let Ok(measured) =
             blocking(|| rebalance::measure_and_plan(scheduler, &machine, tolerance, is_cooling_down))
         else {
+            let is_outdated = self.planned_at.is_some_and(|at| at.elapsed() >= STATUS_MAX_AGE);
+            if is_outdated && rebalance::find_unsettled_group(&machine).is_none() {
+                self.status = Status::default();
+            }
             return;
         };
+        self.planned_at = Some(Instant::now());
         self.status = Status { hot_shards: hot_shards(&measured, &config.shards), ..Status::default() };
         let lasted = self.imbalances.observe(&measured.plan.moves, &measured.groups);
         let Some(first) = measured.plan.moves.first() else { return };
         let cause = describe_cause(first, &measured.groups);
         let lasted = match first.reason {
-            // This has been measured for long enough once replicas have had their turn to leave.
-            Reason::Space => self.quiet_since.map_or(Duration::ZERO, |since| since.elapsed()),
+            // Replicas must also have had their turn to leave.
+            Reason::Space => self.quiet_since.map_or(Duration::ZERO, |since| since.elapsed().min(lasted)),
             Reason::Traffic | Reason::Size => lasted,
         };
         let remaining = pause.saturating_sub(lasted);
@@ -113,7 +122,7 @@ impl Rebalancer {
         } else if !remaining.is_zero() {
             format!("{cause}; {shards} will move in {} (rebalance-pause)", format::duration(remaining))
         } else {
-            let moves = first_step(&measured);
+            let moves = first_step(&measured.plan.moves, |shard| measured.loads[shard as usize].bytes);
             let description = format!("{cause}; moving {}", count_shards(moves.len()));
             if !self.propose(controller, MoveMany { base: config.num, moves }).await {
                 return;
@@ -143,23 +152,28 @@ impl Rebalancer {
     }
 }
 
-/// For each group that the latest plan relieves, since when that has been so, and its highest traffic since.
+/// For each reason and source group in the latest plan, since when it has been there, and the group's highest
+/// traffic since.
 #[derive(Default)]
-struct Imbalances(BTreeMap<u64, (Instant, u64)>);
+struct Imbalances(BTreeMap<(Reason, u64), (Instant, u64)>);
 
 impl Imbalances {
-    /// Records the latest plan, and returns how long the oldest of its imbalances has lasted.
+    /// Records the latest plan, and returns how long the oldest imbalance with the reason of its first move
+    /// has lasted. Moves for other reasons may only make up for the first ones.
     fn observe(&mut self, moves: &[PlannedMove], groups: &BTreeMap<u64, GroupLoad>) -> Duration {
         let observe = |planned: &PlannedMove| {
             let traffic = groups[&planned.from].milli_cost;
             // After a burst, the average decays slowly and stays just as uneven.
             let has_ended = |peak: u64| planned.reason == Reason::Traffic && traffic < peak / 2;
-            let earlier = self.0.get(&planned.from).copied().filter(|(_, peak)| !has_ended(*peak));
+            let key = (planned.reason, planned.from);
+            let earlier = self.0.get(&key).copied().filter(|(_, peak)| !has_ended(*peak));
             let (since, peak) = earlier.unwrap_or((Instant::now(), 0));
-            (planned.from, (since, peak.max(traffic)))
+            (key, (since, peak.max(traffic)))
         };
         self.0 = moves.iter().map(observe).collect();
-        self.0.values().map(|(since, _)| since.elapsed()).max().unwrap_or_default()
+        let first_reason = moves.first().map(|planned| planned.reason);
+        let urgent = self.0.iter().filter(|((reason, _), _)| Some(*reason) == first_reason);
+        urgent.map(|(_, (since, _))| since.elapsed()).max().unwrap_or_default()
     }
 }
 
@@ -175,15 +189,20 @@ fn pending_work(scheduler: &Scheduler, machine: &ShardCtrler) -> Option<String> 
     )
 }
 
-/// Returns the first moves from each group.
-fn first_step(measured: &MeasuredPlan) -> Vec<Move> {
+/// Returns the first moves from each group. Once a move from a group is postponed, so are the later moves to
+/// it, which rely on that one: otherwise only one half of a swap would be made.
+fn first_step(moves: &[PlannedMove], shard_bytes: impl Fn(u32) -> u64) -> Vec<Move> {
     let mut taken = BTreeMap::<u64, (usize, u64)>::new();
-    let moves = measured.plan.moves.iter().filter(|planned| {
+    let mut postponed = BTreeSet::new();
+    let moves = moves.iter().filter(|planned| {
         let (count, bytes) = taken.entry(planned.from).or_default();
-        let is_in_step = *count < STEP_SHARDS_MAX && *bytes < STEP_BYTES_MAX;
+        if *count >= STEP_SHARDS_MAX || *bytes >= STEP_BYTES_MAX || postponed.contains(&planned.to) {
+            postponed.insert(planned.from);
+            return false;
+        }
         *count += 1;
-        *bytes = bytes.saturating_add(measured.loads[planned.shard as usize].bytes);
-        is_in_step
+        *bytes = bytes.saturating_add(shard_bytes(planned.shard));
+        true
     });
     moves.map(|planned| Move { shard: planned.shard, gid: planned.to, release: false }).collect()
 }
@@ -228,10 +247,20 @@ mod tests {
         let mut lasted = Vec::new();
         for (from, milli_cost) in [(1, 800), (1, 1000), (1, 700), (1, 490), (1, 400), (2, 400), (1, 400)] {
             let planned = PlannedMove { shard: 0, from, to: 3, reason: Reason::Traffic };
-            let groups = [(from, GroupLoad { milli_cost, ..GroupLoad::default() })].into();
-            lasted.push(imbalances.observe(&[planned], &groups).as_secs());
+            let in_return = PlannedMove { shard: 1, from: 3, to: from, reason: Reason::Size };
+            let load = GroupLoad { milli_cost, ..GroupLoad::default() };
+            let groups = [(from, load), (3, GroupLoad::default())].into();
+            lasted.push(imbalances.observe(&[planned, in_return], &groups).as_secs());
             tokio::time::advance(POLL_INTERVAL).await;
         }
         assert_eq!(lasted, [0, 5, 10, 0, 5, 0, 0]);
+    }
+
+    #[test]
+    fn step_takes_both_halves_of_a_swap_or_neither() {
+        let moves = [(0, 1, 2), (1, 2, 1), (2, 1, 2), (3, 2, 1), (4, 3, 4)]
+            .map(|(shard, from, to)| PlannedMove { shard, from, to, reason: Reason::Size });
+        let step = first_step(&moves, |shard| if shard == 0 { STEP_BYTES_MAX } else { 1 });
+        assert_eq!(step.iter().map(|it| it.shard).collect::<Vec<_>>(), [0, 1, 4]);
     }
 }

@@ -158,7 +158,8 @@ pub(super) fn measure_and_plan(
     let config = machine.latest_config();
     if let Some(group) = find_unsettled_group(machine) {
         return Err(format!(
-            "shards are still moving: group {} has settled config {} of {}; retry when the moves have finished",
+            "shards are still moving: group {} has settled config {} of {}; retry when the moves have \
+             finished",
             group.gid, group.settled, config.num
         ));
     }
@@ -245,7 +246,7 @@ pub fn plan(scheduler: &Scheduler, machine: &ShardCtrler, tolerance_percent: u64
 
 /// Returns a group that has not settled the latest config (finished all its shard moves up to it), if there
 /// is one.
-fn find_unsettled_group(machine: &ShardCtrler) -> Option<&GroupRecord> {
+pub(super) fn find_unsettled_group(machine: &ShardCtrler) -> Option<&GroupRecord> {
     let is_active = |group: &&GroupRecord| group.gid != 0 && group.state() != GroupState::TornDown;
     machine
         .registry()

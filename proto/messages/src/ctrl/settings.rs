@@ -10,8 +10,8 @@ use flotilla_types::limits::REPLICAS_MAX;
 pub use super::generated::ClusterSettings;
 
 impl ClusterSettings {
-    /// Returns whether the scheduler moves shards by load. If `auto_rebalance` is unset, it does so in a cluster
-    /// that creates its own groups, from the cluster version that keeps an operator's moves in place.
+    /// Returns whether the scheduler moves shards by load. If `auto_rebalance` is unset, it does so in a
+    /// cluster that creates its own groups, from the cluster version that keeps an operator's moves in place.
     pub fn rebalances(&self, version: u32) -> bool {
         let by_default = self.groups_per_node.unwrap_or(0) > 0 && version >= cluster_version::SECOND;
         self.auto_rebalance.map_or(by_default, |value| value == 1)
