@@ -67,8 +67,8 @@ struct Rebalancer {
     config: u64,
     /// Since when no other work has been pending.
     quiet_since: Option<Instant>,
-    /// When each shard was last moved automatically, during its cooldown.
-    moved: BTreeMap<u32, Instant>,
+    /// The shards in their cooldown, each with the time at which its automatic move ended, once it has.
+    moved: BTreeMap<u32, Option<Instant>>,
 }
 
 impl Rebalancer {
@@ -81,7 +81,11 @@ impl Rebalancer {
         if self.config != config.num {
             *self = Self { config: config.num, moved: std::mem::take(&mut self.moved), ..Self::default() };
         }
-        self.moved.retain(|_, at| at.elapsed() < pause * SHARD_COOLDOWN_FACTOR);
+        let is_settled = rebalance::find_unsettled_group(&machine).is_none();
+        if is_settled {
+            let cooldown = pause * SHARD_COOLDOWN_FACTOR;
+            self.moved.retain(|_, ended| ended.get_or_insert_with(Instant::now).elapsed() < cooldown);
+        }
         let blocker = pending_work(scheduler, &machine);
         self.quiet_since = blocker.is_none().then(|| self.quiet_since.unwrap_or_else(Instant::now));
         let tolerance = rebalance::tolerance(scheduler, &machine);
@@ -91,7 +95,7 @@ impl Rebalancer {
             blocking(|| rebalance::measure_and_plan(scheduler, &machine, tolerance, is_cooling_down))
         else {
             let is_outdated = self.planned_at.is_some_and(|at| at.elapsed() >= STATUS_MAX_AGE);
-            if is_outdated && rebalance::find_unsettled_group(&machine).is_none() {
+            if is_outdated && is_settled {
                 self.status = Status::default();
             }
             return;
@@ -134,7 +138,7 @@ impl Rebalancer {
 
     /// Returns whether the moves were accepted. After a failure, the next poll makes a new plan.
     async fn propose(&mut self, controller: &Group<ShardCtrler>, request: MoveMany) -> bool {
-        let moved: Vec<_> = request.moves.iter().map(|it| (it.shard, Instant::now())).collect();
+        let moved: Vec<_> = request.moves.iter().map(|it| (it.shard, None)).collect();
         let now_ms = controller.command_timestamp().await;
         match controller.propose(Command { request_id: 0, now_ms, kind: Some(Kind::MoveMany(request)) }).await
         {
