@@ -45,7 +45,7 @@ pub struct LeaderTransfer {
 pub struct Speeds {
     /// The gid and the node of each replica that is much slower than another of its group.
     pub slow: BTreeSet<(u64, u64)>,
-    /// The nodes that were slow recently. They get no leaders for the sake of balance.
+    /// The nodes that were slow recently. They get leaders only from drained nodes.
     pub backing_off: BTreeSet<u64>,
 }
 
@@ -102,10 +102,13 @@ impl<F: Fn(&GroupRecord, u64) -> bool> LeaderBalancer<'_, F> {
         let avoidance =
             |it: &LeaderTransfer| (is_slow(it.gid, it.to), self.speeds.backing_off.contains(&it.to));
         let mut candidates: Vec<_> = self.candidates().collect();
-        let evictions = candidates.iter().map(|(transfer, _)| *transfer).filter(|it| {
-            self.is_drained(it.from)
-                || (is_slow(it.gid, it.from) && !is_slow(it.gid, it.to) && !self.pinned.contains(&it.gid))
-        });
+        let is_allowed =
+            |it: &LeaderTransfer| !self.pinned.contains(&it.gid) && avoidance(it) == (false, false);
+        // A group whose load slows down any leader would circle for ever if it ignored the backoff.
+        let evictions = candidates
+            .iter()
+            .map(|(transfer, _)| *transfer)
+            .filter(|it| self.is_drained(it.from) || (is_slow(it.gid, it.from) && is_allowed(it)));
         // The controller goes last, because its new leader waits again before it moves any other.
         let eviction = evictions.min_by_key(|it| {
             (!self.is_drained(it.from), avoidance(it), it.gid == 0, loads.get(it.to), it.gid, it.to)
@@ -113,7 +116,7 @@ impl<F: Fn(&GroupRecord, u64) -> bool> LeaderBalancer<'_, F> {
         if let Some(eviction) = eviction {
             return Some(vec![eviction]);
         }
-        candidates.retain(|(it, _)| !self.pinned.contains(&it.gid) && avoidance(it) == (false, false));
+        candidates.retain(|(it, _)| is_allowed(it));
         let step = loads.transfer_by_count(&candidates).map(|candidate| vec![candidate]).or_else(|| {
             let graph = TransferGraph::new(&candidates);
             loads.chain_by_count(&graph).into_iter().chain(loads.chain_by_load(&graph)).min_by_key(Vec::len)

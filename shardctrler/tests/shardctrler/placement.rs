@@ -385,12 +385,12 @@ fn balancing_moves_followers_first_and_pauses_for_suspect_nodes() {
     }
 }
 
-/// Returns the number of groups that `node` leads.
 /// The controller's leader counts half.
 fn weight(gid: u64) -> usize {
     if gid == 0 { 1 } else { 2 }
 }
 
+/// Returns the total weight of the groups that `node` leads.
 fn leader_count(leaders: &BTreeMap<u64, GroupLeader>, node: u64) -> usize {
     leaders.iter().filter(|(_, leader)| leader.node == node).map(|(gid, _)| weight(*gid)).sum()
 }
@@ -521,6 +521,8 @@ fn leaders_leave_a_slow_node_and_go_to_one_only_if_they_must() {
     let backing_off = Speeds { backing_off: [3].into(), ..Speeds::default() };
     assert_eq!(next(&registry, [1, 2, 1], &[], &backing_off), []);
     assert_eq!(next(&registry, [1, 2, 3], &[], &backing_off), []);
+    let all_tried = Speeds { backing_off: [1, 2].into(), ..slow.clone() };
+    assert_eq!(next(&registry, [1, 2, 3], &[], &all_tried), [], "the others were as slow when they led");
     registry.nodes[0].drained = true;
     assert_eq!(next(&registry, [1, 2, 2], &[], &slow), [(1, 2)]);
     registry.nodes[1].drained = true;

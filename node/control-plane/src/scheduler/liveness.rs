@@ -52,6 +52,8 @@ struct LivenessState {
     failed_transfers: BTreeMap<(u64, u64), Instant>,
     /// The nodes with a slow replica, as of the scheduler's latest poll.
     slow_nodes: BTreeSet<u64>,
+    /// When each node last reported that it was short of CPU time.
+    busy_at: BTreeMap<u64, Instant>,
     blockers: Vec<String>,
 }
 
@@ -110,6 +112,9 @@ impl Liveness {
             }
         }
         state.leader_claims.extend(leader_claims(&heartbeat));
+        if slow_nodes::is_busy(&heartbeat) {
+            state.busy_at.insert(heartbeat.node, Instant::now());
+        }
         state.nodes.insert(heartbeat.node, (Instant::now(), heartbeat));
     }
 
@@ -259,7 +264,9 @@ impl Liveness {
     /// Compares the replicas of each group, and updates [`Self::slow_nodes`].
     pub fn assess_speeds(&self, registry: &Registry) -> Speeds {
         let mut state = self.0.lock();
-        let speeds = slow_nodes::assess(registry, |node| state.live_heartbeat(node));
+        state.busy_at.retain(|_, at| at.elapsed() < slow_nodes::BUSY_GRACE);
+        let was_busy = |node: u64| state.busy_at.contains_key(&node);
+        let speeds = slow_nodes::assess(registry, |node| state.live_heartbeat(node), was_busy);
         state.slow_nodes = speeds.slow.iter().map(|(_, node)| *node).collect();
         speeds
     }

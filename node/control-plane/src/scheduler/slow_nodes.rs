@@ -22,6 +22,8 @@ use tokio::time::{Instant, sleep_until};
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// From this CPU use on, a node's measurements show its queues rather than its disk and links.
 const BUSY_CPU_PERCENT: u32 = 80;
+/// For how long a busy node is not judged afterwards. Links are measured in turn, so their results lag.
+pub(super) const BUSY_GRACE: Duration = Duration::from_secs(60);
 /// The bounds of a [`Backoff`].
 const BACKOFF_MIN: Duration = Duration::from_secs(30);
 const BACKOFF_MAX: Duration = Duration::from_secs(16 * 60);
@@ -52,10 +54,12 @@ pub(super) fn own_delays(context: &NodeContext, backoff: &Backoff) -> Option<Del
     })
 }
 
-/// Compares the replicas of each group. `heartbeat` returns that of a node that is alive.
+/// Compares the replicas of each group. `heartbeat` returns that of a node that is alive, and `was_busy`
+/// whether a node was busy within [`BUSY_GRACE`].
 pub(super) fn assess<'h>(
     registry: &Registry,
     heartbeat: impl Fn(u64) -> Option<&'h NodeHeartbeat>,
+    was_busy: impl Fn(u64) -> bool,
 ) -> Speeds {
     let mut speeds = Speeds::default();
     for group in &registry.groups {
@@ -64,7 +68,7 @@ pub(super) fn assess<'h>(
         let delays: Vec<_> = nodes.filter_map(|it| Some((it, delay_ms(group, it, &heartbeat)?))).collect();
         let Some(lowest) = delays.iter().map(|(_, delay)| *delay).min() else { continue };
         let slow = delays.iter().filter(|(_, delay)| *delay >= 2 * lowest + SLOW_DISK_MS_MIN);
-        let slow = slow.filter(|(node, _)| !heartbeat(*node).is_some_and(is_busy));
+        let slow = slow.filter(|(node, _)| !was_busy(*node));
         speeds.slow.extend(slow.map(|(node, _)| (group.gid, *node)));
     }
     let is_backing_off =
@@ -73,7 +77,7 @@ pub(super) fn assess<'h>(
     speeds
 }
 
-fn is_busy(heartbeat: &NodeHeartbeat) -> bool {
+pub(super) fn is_busy(heartbeat: &NodeHeartbeat) -> bool {
     heartbeat.usage.is_some_and(|usage| usage.cpu_percent >= BUSY_CPU_PERCENT)
 }
 
@@ -135,10 +139,16 @@ mod tests {
     use flotilla_proto::ctrl_v1::{NodeUsage, Replica};
 
     use super::*;
+    use crate::scheduler::liveness::Liveness;
 
     /// Returns the slow ones of nodes 1 to 3, given for each its disk, its probes of the others and its CPU
     /// use. A node that is left out is down.
     fn slow(nodes: &[(u32, [u32; 3], u32)]) -> Vec<u64> {
+        report(&Liveness::default(), nodes)
+    }
+
+    /// Like [`slow`], for a scheduler that may have had earlier heartbeats.
+    fn report(liveness: &Liveness, nodes: &[(u32, [u32; 3], u32)]) -> Vec<u64> {
         let heartbeat =
             |(&(disk_ms, links, cpu_percent), node): (&(u32, [u32; 3], u32), u64)| NodeHeartbeat {
                 node,
@@ -150,8 +160,11 @@ mod tests {
         let replicas = (1..=3).map(|node| Replica { node, ..Replica::default() }).collect();
         let groups = vec![GroupRecord { replicas, ..GroupRecord::default() }];
         let registry = Registry { groups, ..Registry::default() };
-        let speeds = assess(&registry, |node| heartbeats.iter().find(|it| it.node == node));
-        speeds.slow.into_iter().map(|(_, node)| node).collect()
+        for heartbeat in heartbeats {
+            liveness.record_heartbeat(heartbeat);
+        }
+        liveness.assess_speeds(&registry);
+        liveness.slow_nodes()
     }
 
     #[test]
@@ -165,6 +178,17 @@ mod tests {
         assert!(slow(&[fast, (1, [330; 3], 0)]).is_empty(), "both depend on the one link that is left");
         assert!(slow(&[fast, fast, (200, [330; 3], 95)]).is_empty(), "node 3 is busy");
         assert_eq!(slow(&[(1, [1; 3], 95), (1, [1; 3], 95), (200, [1; 3], 0)]), [3], "busy, but still fast");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn probes_from_a_busy_period_do_not_make_a_node_slow_after_it() {
+        let liveness = Liveness::default();
+        let fast = (1, [1; 3], 0);
+        for cpu_percent in [95, 50] {
+            assert!(report(&liveness, &[fast, fast, (1, [330; 3], cpu_percent)]).is_empty());
+            tokio::time::advance(BUSY_GRACE / 2).await;
+        }
+        assert_eq!(report(&liveness, &[fast, fast, (1, [330; 3], 50)]), [3]);
     }
 
     #[tokio::test(start_paused = true)]
