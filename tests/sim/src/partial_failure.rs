@@ -60,6 +60,9 @@ type Faults = BTreeMap<HostId, NodeFault>;
 /// Runs the phase on a converged cluster, and leaves it converged.
 pub(crate) async fn run(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
     run_status::enter_phase("partial failure");
+    // A drain that has yet to continue would change the quorums for which the faults are drawn.
+    crate::growth::undrain_all(client).await.map_err(|error| RunError::new("liveness", error))?;
+    wait_for_convergence(world, client).await?;
     let rng = world.rng.fork("partial failure", 0);
     let was_healthy = availability::diagnose(world).await.is_healthy();
     world.count("healthy_before_partial_failure", u64::from(was_healthy));
