@@ -116,6 +116,7 @@ pub fn change_cause(cause: ChangeCause) -> &'static str {
         ChangeCause::Wiped => "wiped",
         ChangeCause::Balance => "balance",
         ChangeCause::Resize => "resize",
+        ChangeCause::Space => "space",
     }
 }
 

@@ -387,6 +387,17 @@ impl Store {
         recent.map_or_else(|| self.directory_bytes(), |(_, bytes)| bytes)
     }
 
+    /// Returns the size of the Raft log's files, and of each replica's. Walks their directory trees.
+    pub fn log_and_replica_bytes(&self) -> (u64, Vec<(ReplicaId, u64)>) {
+        let files = self.disk.files();
+        blocking(|| {
+            let entries = files.list(&self.dir.join(DATA_DIR)).unwrap_or_default();
+            let replicas = entries.iter().filter_map(|entry| entry.name.parse().ok());
+            let sizes = replicas.map(|replica| (replica, files.tree_bytes(&self.replica_path(replica))));
+            (files.tree_bytes(&self.dir.join("log")), sizes.collect())
+        })
+    }
+
     /// Returns the tracker of the file system's free space.
     pub fn space(&self) -> &DiskSpace {
         &self.space

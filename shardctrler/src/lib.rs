@@ -65,6 +65,7 @@ mod gc;
 pub mod growth;
 pub mod leader_balance;
 pub mod load_balance;
+mod node_load;
 mod options;
 pub mod placement;
 mod query;

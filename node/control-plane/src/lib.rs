@@ -132,6 +132,6 @@ impl ControlPlane {
     }
 
     fn heartbeats(&self) -> HeartbeatSender {
-        HeartbeatSender { context: self.context.clone(), liveness: self.scheduler.liveness.clone() }
+        HeartbeatSender::new(self.context.clone(), self.scheduler.liveness.clone())
     }
 }

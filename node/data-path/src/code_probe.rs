@@ -24,6 +24,8 @@ flotilla_env::names! {
     MOVE_DELETED = "move_deleted";
     /// The target recorded that the source has deleted the shard.
     MOVE_ACKNOWLEDGED = "move_acknowledged";
+    /// The scheduler began to move a replica off a disk that is short of space.
+    SPACE_MOVE = "space_move";
     /// A retried write received the reply stored in its session.
     DEDUP_HIT = "dedup_hit";
     /// The source refused a request for a move that has already ended.

@@ -8,11 +8,11 @@ use flotilla_cloud_migration::restore::StandbyStep;
 use flotilla_types::ShardConfig;
 use flotilla_types::cluster_version::{FIRST, SECOND};
 
-use crate::api::Code;
 use crate::api::access::Change;
 use crate::api::command::Kind;
 use crate::api::recovery::Step;
 use crate::api::settings::Setting;
+use crate::api::{ChangeCause, Code};
 use crate::apply::groups::describe_slowest_group;
 use crate::apply::migrations::check_not_paused;
 use crate::apply::recovery::check_not_recovering;
@@ -90,6 +90,7 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
         Kind::Access(command) => command.change.as_ref().map_or(FIRST, access_version),
         Kind::Move(request) if request.release => SECOND,
         Kind::MoveMany(request) if request.moves.iter().any(|it| it.release) => SECOND,
+        Kind::ChangeReplicas(request) if request.cause() == ChangeCause::Space => SECOND,
         Kind::Bootstrap(_)
         | Kind::Move(_)
         | Kind::Register(_)

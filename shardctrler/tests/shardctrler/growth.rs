@@ -10,7 +10,7 @@ use flotilla_shardctrler::api::command::{
 use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
 use flotilla_shardctrler::api::{ChangeCause, GroupState, RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::growth::{self, Availability, Growth};
-use flotilla_shardctrler::placement::{self, Health};
+use flotilla_shardctrler::placement::{self, Health, Observations};
 use flotilla_shardctrler::{Code, Options};
 use flotilla_shardctrler_testkit::{TestCtrler, register};
 use flotilla_types::limits::GROUPS_MAX;
@@ -281,9 +281,9 @@ fn first_groups_need_neither_repair_nor_balancing() {
             assert_eq!(cluster.grow().len() as u64, 2 * nodes);
             let registry = cluster.ctrler.state_machine.registry();
             let health = (1..=nodes).map(|node| (node, Health::Alive)).collect();
-            let stopped = [].into();
-            let repairs = placement::plan(registry, &health, &stopped, 8, |_| None).changes;
-            let balancing = placement::balance(registry, &health, &stopped, |_, _| false);
+            let observed = Observations { health, ..Observations::default() };
+            let repairs = placement::plan(registry, &observed, 8, |_| None).changes;
+            let balancing = placement::balance(registry, &observed, |_, _| false);
             assert_eq!((repairs, balancing), (vec![], None), "{nodes} nodes in {zones:?}");
             for group in cluster.ctrler.state_machine.live_groups() {
                 let used = group.replicas.iter().map(|it| &registry.node(it.node).expect("a node").zone);

@@ -11,5 +11,6 @@ mod placement;
 mod properties;
 mod rebalance;
 mod redundancy;
+mod space;
 mod standby;
 mod stories;

@@ -6,13 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use flotilla_shardctrler::api::command::ChangeReplicas;
 use flotilla_shardctrler::api::{ChangeCause, GroupRecord, NodeRecord, Registry, Replica, ReplicaChange};
 use flotilla_shardctrler::leader_balance::{self, GroupLeader, LeaderTransfer, Speeds};
-use flotilla_shardctrler::placement::{self, Health, PlacementPlan, StoppedReplicaHealth};
+use flotilla_shardctrler::placement::{self, Health, Observations, PlacementPlan, StoppedReplicaHealth};
 use flotilla_test_support::cpu_time::thread_cpu_time;
 use proptest::prelude::*;
 
+fn observed(health: &BTreeMap<u64, Health>, stopped: &StoppedReplicaHealth) -> Observations {
+    Observations { health: health.clone(), stopped: stopped.clone(), ..Observations::default() }
+}
+
 /// Calls `placement::plan` with no deferred changes and no stopped replicas.
 fn plan(registry: &Registry, health: &BTreeMap<u64, Health>, changes_max: usize) -> PlacementPlan {
-    placement::plan(registry, health, &StoppedReplicaHealth::new(), changes_max, |_| None)
+    placement::plan(registry, &observed(health, &StoppedReplicaHealth::new()), changes_max, |_| None)
 }
 
 #[test]
@@ -29,13 +33,15 @@ fn excluded_node_gets_no_replica_and_keeps_its_own() {
     let health: BTreeMap<u64, Health> = (1..=3).map(|node| (node, Health::Alive)).collect();
     let mut excluded = StoppedReplicaHealth::new();
     placement::exclude_targets(&registry, &mut excluded, |node| node <= 2);
-    let balanced_to =
-        |stopped| placement::balance(&registry, &health, stopped, |_, _| false).map(|change| change.add);
+    let balanced_to = |stopped| {
+        placement::balance(&registry, &observed(&health, stopped), |_, _| false).map(|change| change.add)
+    };
     let none = StoppedReplicaHealth::new();
     assert_eq!((balanced_to(&none), balanced_to(&excluded)), (Some(2), Some(3)));
-    assert_eq!(placement::plan(&registry, &health, &excluded, 1, |_| None).changes, []);
+    assert_eq!(placement::plan(&registry, &observed(&health, &excluded), 1, |_| None).changes, []);
     registry.nodes[0].drained = true;
-    let drained_to = |stopped| placement::plan(&registry, &health, stopped, 1, |_| None).changes[0].add;
+    let drained_to =
+        |stopped| placement::plan(&registry, &observed(&health, stopped), 1, |_| None).changes[0].add;
     assert_eq!((drained_to(&none), drained_to(&excluded)), (2, 3));
 }
 
@@ -45,7 +51,7 @@ fn balance(
     health: &BTreeMap<u64, Health>,
     is_leader: impl Fn(&GroupRecord, u64) -> bool,
 ) -> Option<ChangeReplicas> {
-    placement::balance(registry, health, &StoppedReplicaHealth::new(), is_leader)
+    placement::balance(registry, &observed(health, &StoppedReplicaHealth::new()), is_leader)
 }
 
 /// Calls `leader_balance::plan_transfers` with replicas that are all fast and able to lead.
@@ -59,7 +65,7 @@ fn plan_transfers(
 }
 
 /// Generates a registry with random zones (0 means no zone), drained nodes and replica sets.
-fn cluster() -> impl Strategy<Value = Registry> {
+pub fn cluster() -> impl Strategy<Value = Registry> {
     let node = (0u8..4, prop::bool::weighted(0.15));
     let group = (1usize..6, any::<prop::sample::Index>(), any::<u64>());
     (prop::collection::vec(node, 1..9), prop::collection::vec(group, 1..7)).prop_map(|(nodes, groups)| {
@@ -90,12 +96,12 @@ fn cluster() -> impl Strategy<Value = Registry> {
     })
 }
 
-fn health() -> impl Strategy<Value = BTreeMap<u64, Health>> {
+pub fn health() -> impl Strategy<Value = BTreeMap<u64, Health>> {
     let health = prop_oneof![6 => Just(Health::Alive), 1 => Just(Health::Suspect), 1 => Just(Health::Lost)];
     prop::collection::vec(health, 9).prop_map(|all| (1..).zip(all).collect())
 }
 
-fn apply_change(registry: &mut Registry, change: &ChangeReplicas) {
+pub fn apply_change(registry: &mut Registry, change: &ChangeReplicas) {
     let member = registry.next_member;
     registry.next_member += 1;
     let group = registry.groups.iter_mut().find(|group| group.gid == change.gid).expect("the group exists");
@@ -113,7 +119,7 @@ fn apply_change(registry: &mut Registry, change: &ChangeReplicas) {
 }
 
 /// Counts the pairs of replicas that share a zone.
-fn zone_conflicts(registry: &Registry, group: &GroupRecord) -> usize {
+pub fn zone_conflicts(registry: &Registry, group: &GroupRecord) -> usize {
     let zones: Vec<&str> = group
         .replicas
         .iter()
@@ -529,7 +535,7 @@ fn leaders_leave_a_slow_node_and_go_to_one_only_if_they_must() {
     assert_eq!(next(&registry, [1, 3, 3], &[], &slow), [(1, 3)], "no other node is left");
 }
 
-fn node(node: u64) -> NodeRecord {
+pub fn node(node: u64) -> NodeRecord {
     let address = format!("h{node}:1");
     let peer_address = format!("h{node}:2");
     NodeRecord { node, disk: node, address, peer_address, ..NodeRecord::default() }
@@ -635,7 +641,7 @@ fn change_blocked_by_lost_node_gets_replacement_or_reports_blocker() {
 }
 
 /// Returns an initialised group on `nodes` with no replica change in flight.
-fn group(gid: u64, nodes: &[u64]) -> GroupRecord {
+pub fn group(gid: u64, nodes: &[u64]) -> GroupRecord {
     let replicas = nodes.iter().copied().map(replica_on).collect();
     GroupRecord { gid, replicas, initialised: true, ..GroupRecord::default() }
 }
@@ -702,11 +708,12 @@ fn deferred_change_is_not_counted_and_lost_node_is_never_deferred() {
     let mut health: BTreeMap<u64, Health> = (1..=4).map(|node| (node, Health::Alive)).collect();
     let defer_reason = |change: &ChangeReplicas| (change.gid == 1).then(|| "deferred".to_owned());
     let gids = |plan: &PlacementPlan| plan.changes.iter().map(|change| change.gid).collect::<Vec<_>>();
-    let drained = placement::plan(&registry, &health, &StoppedReplicaHealth::new(), 1, defer_reason);
+    let drained =
+        placement::plan(&registry, &observed(&health, &StoppedReplicaHealth::new()), 1, defer_reason);
     assert_eq!((gids(&drained), drained.blockers), (vec![2], vec!["deferred".to_owned()]));
     health.insert(1, Health::Lost);
     assert_eq!(
-        gids(&placement::plan(&registry, &health, &StoppedReplicaHealth::new(), 1, defer_reason)),
+        gids(&placement::plan(&registry, &observed(&health, &StoppedReplicaHealth::new()), 1, defer_reason)),
         [1]
     );
 }
@@ -719,7 +726,7 @@ fn stopped_replica_affects_only_its_group() {
     let health = (1..=4).map(|node| (node, Health::Alive)).collect();
     let next = |registry: &Registry, stopped: &[(u64, Health)]| {
         let stopped = stopped.iter().map(|(node, health)| ((2, *node), *health)).collect();
-        placement::plan(registry, &health, &stopped, 2, |_| None)
+        placement::plan(registry, &observed(&health, &stopped), 2, |_| None)
     };
     let changes = |plan: &PlacementPlan| -> Vec<_> {
         plan.changes.iter().map(|item| (item.gid, item.add, item.remove, item.cause())).collect()
@@ -730,7 +737,8 @@ fn stopped_replica_affects_only_its_group() {
     let lost = next(&registry, &[(3, Health::Lost)]);
     assert_eq!(changes(&lost), [(2, 4, 3, ChangeCause::Lost)]);
     let stopped = StoppedReplicaHealth::from([((2, 3), Health::Lost)]);
-    let deferred = placement::plan(&registry, &health, &stopped, 2, |_| Some("deferred".to_owned()));
+    let deferred =
+        placement::plan(&registry, &observed(&health, &stopped), 2, |_| Some("deferred".to_owned()));
     assert_eq!(
         (changes(&deferred), deferred.blockers),
         (vec![], vec!["deferred".to_owned()]),
@@ -738,7 +746,7 @@ fn stopped_replica_affects_only_its_group() {
     );
     for (stopped, moved) in [(1, 2), (2, 1)] {
         let stopped = StoppedReplicaHealth::from([((stopped, 3), Health::Suspect)]);
-        let balancing_change = placement::balance(&registry, &health, &stopped, |_, _| false);
+        let balancing_change = placement::balance(&registry, &observed(&health, &stopped), |_, _| false);
         assert_eq!(balancing_change.map(|change| change.gid), Some(moved));
     }
 

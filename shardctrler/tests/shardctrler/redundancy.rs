@@ -7,7 +7,7 @@ use flotilla_shardctrler::api::command::{
 };
 use flotilla_shardctrler::api::{GroupRecord, Registry, Weakness};
 use flotilla_shardctrler::growth::{self, Availability};
-use flotilla_shardctrler::placement::{self, Health};
+use flotilla_shardctrler::placement::{self, Health, Observations};
 use flotilla_shardctrler::{Code, Options, redundancy};
 use flotilla_shardctrler_testkit::{TestCtrler, register};
 
@@ -78,11 +78,15 @@ impl Cluster {
         }
     }
 
+    fn observed(&self) -> Observations {
+        Observations { health: self.health.clone(), ..Observations::default() }
+    }
+
     /// Applies the planner's changes until it has none. Returns the sizes of the controller and of group 1.
     fn converge(&mut self) -> [usize; 2] {
         for _ in 0..10 {
             self.finish_changes();
-            let plan = placement::plan(self.registry(), &self.health, &BTreeMap::new(), 2, |_| None);
+            let plan = placement::plan(self.registry(), &self.observed(), 2, |_| None);
             if plan.changes.is_empty() {
                 return [0, 1].map(|gid| self.group(gid).replicas.len());
             }
@@ -120,7 +124,7 @@ fn one_node_grows_once_there_are_three() {
     cluster.add_node("");
     assert_eq!(cluster.converge(), [1, 1]);
     assert_eq!(cluster.weakness(0), Some(Weakness::UnderReplicated(1)));
-    assert_eq!(placement::balance(cluster.registry(), &cluster.health, &BTreeMap::new(), |_, _| false), None);
+    assert_eq!(placement::balance(cluster.registry(), &cluster.observed(), |_, _| false), None);
     assert!(growth::place(&cluster.ctrler.state_machine, 1, |_| Availability::Up).is_err());
     cluster.add_node("");
     assert_eq!(cluster.converge(), [3, 3]);

@@ -21,7 +21,7 @@ const fn sometimes(name: &'static str, description: &'static str) -> SometimesAs
 }
 
 /// All sometimes-assertions.
-pub const ALL: [SometimesAssertion; 81] = [
+pub const ALL: [SometimesAssertion; 82] = [
     sometimes("elections", "a group elected a leader after its first one"),
     sometimes("group_woken", "a group hibernated and was woken"),
     sometimes("hibernation_lost_quorum", "a hibernating leader lost contact with its quorum"),
@@ -29,6 +29,7 @@ pub const ALL: [SometimesAssertion; 81] = [
     sometimes("snapshots_installed", "a replica installed a snapshot from its leader"),
     sometimes("snapshot_resumed", "an interrupted snapshot transfer was resumed"),
     sometimes("moves", "a shard moved to another group"),
+    sometimes("space_move", "a replica left a disk that was short of space"),
     sometimes("ssts_ingested", "a replica ingested rows of a moving shard as an SST"),
     sometimes("steps_pipelined", "a chunk was proposed while the previous one was being committed"),
     sometimes("seals", "the source of a move sealed the shard"),

@@ -101,6 +101,11 @@ impl HostDisk {
         self.disk.set_faults(DiskFaults { capacity_bytes, ..self.baseline_faults.clone() });
     }
 
+    /// Gives the disk a size that faults do not change (see [`SimDisk::set_size`]).
+    pub fn set_size(&self, bytes: Option<u64>) {
+        self.disk.set_size(bytes);
+    }
+
     /// Sets the latency of Raft log writes until [`HostDisk::heal`] is called.
     pub fn slow_down(&self, sync_ms: u64) {
         self.disk.set_faults(DiskFaults { sync_ms: (sync_ms, sync_ms), ..self.baseline_faults.clone() });
@@ -177,6 +182,17 @@ impl HostDisk {
     pub fn was_corrupted(&self) -> bool {
         self.was_corrupted.load(Ordering::Relaxed)
     }
+}
+
+/// Returns the size of each node's disk during the fault phase. Most seeds have no limits.
+pub fn random_sizes(plan: &SimPlan) -> Vec<Option<u64>> {
+    // With this number, the newer regression seeds draw no sizes.
+    let rng = Rng::new(plan.seed).fork("disk sizes", 80);
+    // The older regression seeds have neither transaction clients nor watchers.
+    let is_ordinary = plan.txn_clients + plan.watchers > 0 && !plan.operator_errors;
+    let has_sizes = is_ordinary && !plan.classes.is_empty() && plan.nodes > 3 && rng.permille(400);
+    let sizes = [Some(256 << 10), Some(256 << 10), Some(512 << 10), Some(4 << 20), None];
+    (0..plan.nodes).map(|_| sizes[rng.index(sizes.len())].filter(|_| has_sizes)).collect()
 }
 
 /// Returns a random range for the fsync latency of a healthy disk.

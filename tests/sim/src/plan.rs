@@ -14,7 +14,7 @@ use flotilla_shardkv::KvLimits;
 use flotilla_workload as workload;
 
 use crate::continuous::Scenario;
-use crate::host_disk::random_sync_latency_ms;
+use crate::host_disk::{random_sizes, random_sync_latency_ms};
 use crate::net::LinkFaults;
 use crate::objstore::ObjectStoreFaults;
 use flotilla_env::Rng;
@@ -520,6 +520,7 @@ impl SimPlan {
             entry("shards", self.shards.to_string()),
             entry("settings", format!("{:?}", self.settings)),
             entry("faults", format!("{:?} for {:?}", self.classes, self.fault_duration)),
+            entry("disk sizes", format!("{:?}", random_sizes(self))),
             entry("link faults", format!("{:?}", self.link_faults)),
             entry("cloud migrations", format!("{}, {:?}", self.migrates, self.object_store_faults)),
             entry("backup schedule", self.schedules.to_string()),
@@ -666,6 +667,22 @@ mod tests {
         assert_eq!(chunks(Overrides::default()), (16 * 1024, vec![failpoint::TINY_TRANSFER_CHUNK]));
         assert_eq!(chunks(Overrides { watchers: Some(0), ..Overrides::default() }), (64, vec![]));
         assert_eq!(chunks(Overrides { short_retention: Some(true), ..Overrides::default() }), (64, vec![]));
+    }
+
+    #[test]
+    fn regression_seeds_from_before_disk_sizes_have_none() {
+        for seed in [
+            7_200_106,
+            202_701_031_727,
+            202_701_031_943,
+            202_701_032_466,
+            202_701_039_979,
+            202_701_040_269,
+            6,
+        ] {
+            let sizes = random_sizes(&SimPlan::from_seed(seed, &Overrides::default()));
+            assert!(sizes.iter().all(Option::is_none), "seed {seed}");
+        }
     }
 
     /// An additional draw from the plan's main RNG would shift all later draws and change every recorded

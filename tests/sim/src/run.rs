@@ -303,6 +303,9 @@ async fn inject_faults(
 ) -> Result<(), RunError> {
     let plan = &world.plan;
     let deadline = Instant::now() + world.plan.fault_duration;
+    for ((_, host), bytes) in world.hosts().zip(crate::host_disk::random_sizes(plan)) {
+        host.disk.set_size(bytes);
+    }
     match case {
         None if plan.operator_errors => Box::pin(crate::operator_errors::run(world, client)).await?,
         None if plan.scale => Box::pin(crate::scale::shrink_and_grow(world, client)).await?,
@@ -421,6 +424,7 @@ pub fn heal(world: &Arc<World>) {
     for (id, host) in world.hosts() {
         world.resume(id);
         host.disk.heal();
+        host.disk.set_size(None);
         host.clock.reset_skew();
         world.start(id);
     }

@@ -30,6 +30,7 @@ mod many_groups;
 mod multi_raft;
 mod partial_failures;
 mod pause;
+mod placement;
 mod quorum;
 mod redis;
 mod redundancy;

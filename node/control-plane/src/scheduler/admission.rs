@@ -277,7 +277,10 @@ pub fn check_drain(
     if command.undo || registry.node(node)?.drained {
         return None;
     }
-    let can_host = |node: u64| !liveness.is_down(node) && !liveness.is_disk_low(node);
+    let largest = liveness.disk(node).and_then(|disk| disk.replica_bytes.into_values().max()).unwrap_or(0);
+    let has_room =
+        |node: u64| liveness.usage(node).is_none_or(|it| i128::from(it.spare_bytes) > largest.into());
+    let can_host = |node: u64| !liveness.is_down(node) && !liveness.is_disk_low(node) && has_room(node);
     if !command.force
         && let Some(loss) = redundancy::drain_loss(registry, node, can_host)
     {

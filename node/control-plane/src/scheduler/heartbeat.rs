@@ -1,5 +1,6 @@
 //! Sends this node's heartbeat, with the state of its replicas, to the leader of the controller.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,25 +9,46 @@ use flotilla_node_data::replica::HostedReplica;
 use flotilla_proto::ctrl_v1::{NodeHeartbeat, NodeUsage, node_heartbeat};
 use flotilla_raft_store::{DiskPressure, Group, ReplicaId, StallCause};
 use flotilla_types::{NodeId, StateMachine, cluster_version};
-use tokio::time::timeout_at;
+use parking_lot::Mutex;
+use tokio::time::{sleep_until, timeout_at};
 use tracing::debug;
 
 use super::liveness::Liveness;
 use super::slow_nodes::{self, Backoff};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the sizes of the replicas are measured.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
+/// The spare space that a node reports if its file system has no known size.
+const UNKNOWN_SPARE_BYTES: i64 = 1 << 50;
 
 /// Sends the heartbeats. Cheap to clone.
 #[derive(Clone)]
 pub struct HeartbeatSender {
-    pub context: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     /// Receives the heartbeat directly while this node leads the controller.
-    pub liveness: Liveness,
+    liveness: Liveness,
+    /// The latest result of [`measure_replicas`].
+    replica_bytes: Arc<Mutex<BTreeMap<u64, u64>>>,
 }
 
 impl HeartbeatSender {
+    pub fn new(context: Arc<NodeContext>, liveness: Liveness) -> Self {
+        Self { context, liveness, replica_bytes: Arc::default() }
+    }
+
     /// Runs until the node stops.
     pub async fn run(self) {
+        let Self { context, replica_bytes, .. } = self.clone();
+        // This has its own task, so that a slow disk cannot delay a heartbeat.
+        let measure = async move {
+            loop {
+                let measured = measure_replicas(&context);
+                *replica_bytes.lock() = measured;
+                sleep_until(context.store.aligned_deadline(MEASURE_INTERVAL)).await;
+            }
+        };
+        self.context.spawn_essential("the measurement of the replicas", Box::pin(measure));
         let mut topology_rx = self.context.topology.watch();
         let mut backoff = Backoff::default();
         loop {
@@ -69,6 +91,8 @@ impl HeartbeatSender {
             HostedReplica::Controller(group) => group_heartbeat(id, &group),
             HostedReplica::Shards(group) => group_heartbeat(id, &group),
         });
+        let space = self.context.store.space();
+        let usage = self.usage();
         NodeHeartbeat {
             node: self.context.identity.node.get(),
             disk: self.context.identity.disk.get(),
@@ -77,10 +101,11 @@ impl HeartbeatSender {
             access_revision: self.context.topology.confirmed_access_revision(),
             delays: None,
             stopping: replicas.is_shutting_down(),
-            disk_low: self.context.store.space().pressure() != DiskPressure::None,
+            disk_low: space.pressure() != DiskPressure::None || space.refused_snapshot_bytes().is_some(),
             stopped_gids: replicas.errors().keys().map(|gid| gid.get()).collect(),
             diverged_gids: replicas.diverged_gids(),
-            usage: self.usage(),
+            usage,
+            replica_bytes: usage.map(|_| self.replica_bytes.lock().clone()).unwrap_or_default(),
         }
     }
 
@@ -88,8 +113,36 @@ impl HeartbeatSender {
     fn usage(&self) -> Option<NodeUsage> {
         let is_known = self.context.topology.current().config.cluster_version >= cluster_version::SECOND;
         let cpu_percent = self.context.cpu.percent().unwrap_or(0);
-        is_known.then(|| NodeUsage { cpu_percent, ..NodeUsage::default() })
+        let data_bytes = self.replica_bytes.lock().values().sum();
+        let spare_bytes = self.context.store.space().report().map_or(UNKNOWN_SPARE_BYTES, |report| {
+            0_i64
+                .saturating_add_unsigned(report.headroom_bytes())
+                .saturating_sub_unsigned(report.shortfall_bytes())
+        });
+        is_known.then(|| NodeUsage { cpu_percent, data_bytes, spare_bytes })
     }
+}
+
+/// Returns the disk space of each replica, by gid: its files, and a share of the Raft log by its size. Other
+/// files in the data directory are left out, because no move would take them along.
+fn measure_replicas(context: &NodeContext) -> BTreeMap<u64, u64> {
+    let (log_bytes, files) = context.store.log_and_replica_bytes();
+    let mut sizes: BTreeMap<u64, u64> = BTreeMap::new();
+    for (id, bytes) in files {
+        *sizes.entry(id.gid.get()).or_default() += bytes;
+    }
+    // A database's size includes its memtables, which only the log holds on the disk.
+    let mut weights = sizes.clone();
+    for (id, hosted) in context.replicas.all() {
+        if let (HostedReplica::Shards(group), Some(weight)) = (hosted, weights.get_mut(&id.gid.get())) {
+            *weight = group.status().data_bytes.max(*weight);
+        }
+    }
+    let total = u128::from(weights.values().sum::<u64>().max(1));
+    for (bytes, weight) in sizes.values_mut().zip(weights.into_values()) {
+        *bytes += u64::try_from(u128::from(log_bytes) * u128::from(weight) / total).unwrap_or(log_bytes);
+    }
+    sizes
 }
 
 fn group_heartbeat<M: StateMachine>(id: ReplicaId, group: &Group<M>) -> node_heartbeat::Group {

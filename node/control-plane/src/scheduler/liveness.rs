@@ -10,7 +10,7 @@ use std::time::Duration;
 use flotilla_proto::ctrl_v1::{GroupRecord, NodeHeartbeat, NodeUsage, Registry, node_heartbeat};
 use flotilla_raft_store::LEADER_LAG_MAX;
 use flotilla_shardctrler::leader_balance::{GroupLeader, LeaderTransfer, Speeds};
-use flotilla_shardctrler::placement::Health;
+use flotilla_shardctrler::placement::{DiskUsage, Health};
 use flotilla_types::GroupId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -173,6 +173,17 @@ impl Liveness {
     /// Returns the node's use of its resources, if it is alive and reports that.
     pub fn usage(&self, node: u64) -> Option<NodeUsage> {
         self.0.lock().live_heartbeat(node)?.usage
+    }
+
+    /// Returns the node's use of its disk, if it is alive and reports that. The size of a diverged replica is
+    /// left out so that the replica stays, because it may have the only copy of acknowledged writes.
+    pub fn disk(&self, node: u64) -> Option<DiskUsage> {
+        let state = self.0.lock();
+        let heartbeat = state.live_heartbeat(node)?;
+        let NodeUsage { data_bytes, spare_bytes, .. } = heartbeat.usage?;
+        let mut replica_bytes = heartbeat.replica_bytes.clone();
+        replica_bytes.retain(|gid, _| !heartbeat.diverged_gids.contains(gid));
+        Some(DiskUsage { data_bytes, spare_bytes, replica_bytes })
     }
 
     /// Returns the revision of the access rules in the node's latest heartbeat, however old that is.

@@ -1,8 +1,8 @@
 //! The scheduler, which runs on the leader of the controller.
 //!
-//! It keeps the number of replicas that the cluster setting `replicas` asks for, moves them off lost and
-//! drained nodes, replaces those that have stopped, and balances replicas, leaders and (if enabled) shards.
-//! If enabled, it also creates groups for new nodes (`auto_join`).
+//! It keeps the number of replicas that the cluster setting `replicas` asks for, moves them off lost,
+//! drained and nearly full nodes, replaces those that have stopped, and balances replicas, leaders and (if
+//! enabled) shards. If enabled, it also creates groups for new nodes (`auto_join`).
 //!
 //! ```text
 //!   every node --heartbeat, 1 s--> liveness --+                  +--> ChangeReplicas (proposed)
@@ -24,6 +24,7 @@
 pub mod admission;
 pub mod auto_join;
 pub mod auto_rebalance;
+mod failed_targets;
 pub mod heartbeat;
 pub mod leader_transfer;
 pub mod liveness;
@@ -38,8 +39,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::{Job, JobState, tasks};
-use flotilla_node_data::NodeContext;
 use flotilla_node_data::options::NodeSettings;
+use flotilla_node_data::{NodeContext, code_probe};
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusResponse, GroupRecord, Registry, get_scheduler_status_response,
 };
@@ -47,14 +48,15 @@ use flotilla_proto::format;
 use flotilla_raft_store::{Group, Role};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::command::{ChangeReplicas, Kind};
-use flotilla_shardctrler::api::{Code, Command, GroupState};
+use flotilla_shardctrler::api::{ChangeCause, Code, Command, GroupState};
 use flotilla_shardctrler::leader_balance::{self, LeaderTransfer};
-use flotilla_shardctrler::placement::{self, Health, StoppedReplicaHealth};
+use flotilla_shardctrler::placement::{self, Health, Observations};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use self::auto_join::AutoJoiner;
+use self::failed_targets::FailedTargets;
 use self::liveness::Liveness;
 use self::rebalance::LoadReports;
 use self::stopped_replicas::StoppedReplicas;
@@ -139,6 +141,7 @@ impl Scheduler {
             leaders_unbalanced_since: None,
             replicas_unbalanced_since: None,
             stopped_replicas: StoppedReplicas::default(),
+            failed_targets: FailedTargets::default(),
             auto_joiner: AutoJoiner::default(),
         };
         while raft_state.wait_for(|raft_state| raft_state.role == Role::Leader).await.is_ok() {
@@ -207,6 +210,7 @@ struct SchedulerLoop {
     leaders_unbalanced_since: Option<Instant>,
     replicas_unbalanced_since: Option<Instant>,
     stopped_replicas: StoppedReplicas,
+    failed_targets: FailedTargets,
     auto_joiner: AutoJoiner,
 }
 
@@ -223,7 +227,7 @@ impl SchedulerLoop {
             self.leaders_unbalanced_since = None;
             self.replicas_unbalanced_since = None;
             *self.scheduler.balancing.lock() = PendingBalancing::default();
-            (self.stopped_replicas, self.auto_joiner) = Default::default();
+            (self.stopped_replicas, self.failed_targets, self.auto_joiner) = Default::default();
             self.scheduler.liveness.enter_term(term);
         }
         let machine = self.group.machine();
@@ -247,26 +251,34 @@ impl SchedulerLoop {
         let machine = &*self.group.machine();
         let registry = machine.registry();
         let policy = SchedulerPolicy::resolve(registry, &self.scheduler.context.options.settings);
-        let health = self.scheduler.health(registry);
-        let mut stopped =
-            self.stopped_replicas.update(registry, &self.scheduler.liveness, policy.node_lost_after);
         let liveness = &self.scheduler.liveness;
-        placement::exclude_targets(registry, &mut stopped, |node| {
+        let mut observed = Observations {
+            health: self.scheduler.health(registry),
+            stopped: self.stopped_replicas.update(registry, liveness, policy.node_lost_after),
+            disks: registry.nodes.iter().filter_map(|it| Some((it.node, liveness.disk(it.node)?))).collect(),
+            ..Observations::default()
+        };
+        observed.failed_targets = self.failed_targets.update(registry, &observed, |gid, replica| {
+            liveness.has_opened(replica.node, gid, replica.member) && !liveness.is_disk_low(replica.node)
+        });
+        placement::exclude_targets(registry, &mut observed.stopped, |node| {
             liveness.is_disk_low(node) || !liveness.stalled_gids(node).is_empty()
         });
         let blocker = |change: &ChangeReplicas| migration_blocker(machine, change);
-        let mut plan = placement::plan(registry, &health, &stopped, policy.replica_changes_max, blocker);
+        let mut plan = placement::plan(registry, &observed, policy.replica_changes_max, blocker);
         plan.blockers.extend(unreachable);
         if self.scheduler.liveness.set_blockers(&plan.blockers) {
             plan.blockers.iter().for_each(|blocker| warn!(event = "scheduler_blocked", "{blocker}"));
         }
         let mut available = if plan.changes.is_empty() { plan.changes_available } else { 0 };
         for change in plan.changes {
-            self.propose(change).await;
+            if self.propose(change).await && change.cause() == ChangeCause::Space {
+                self.scheduler.context.direct.failpoints.hit(code_probe::SPACE_MOVE);
+            }
         }
         // Each move is planned from the registry that contains the previous one.
         while let Some(change) =
-            self.balance_replicas(&self.group.machine(), &health, &stopped, policy.balance_replicas_after)
+            self.balance_replicas(&self.group.machine(), &observed, policy.balance_replicas_after)
             && available > 0
             && self.propose(change).await
         {
@@ -274,13 +286,12 @@ impl SchedulerLoop {
         }
     }
 
-    /// Returns a replica change that evens out the replica counts of the nodes, once they have been
+    /// Returns a replica change that evens out the loads of the nodes, once they have been
     /// unbalanced for `after`.
     fn balance_replicas(
         &mut self,
         machine: &ShardCtrler,
-        health: &BTreeMap<u64, Health>,
-        stopped: &StoppedReplicaHealth,
+        observed: &Observations,
         after: Duration,
     ) -> Option<ChangeReplicas> {
         let is_leader = |group: &GroupRecord, node| self.scheduler.liveness.leader(group) == Some(node);
@@ -289,7 +300,7 @@ impl SchedulerLoop {
             || machine.latest_restore().is_some_and(|restore| restore.is_loading_dump());
         let enabled = !after.is_zero();
         let Some(change) =
-            enabled.then(|| placement::balance(machine.registry(), health, stopped, is_leader)).flatten()
+            enabled.then(|| placement::balance(machine.registry(), observed, is_leader)).flatten()
         else {
             self.replicas_unbalanced_since = None;
             self.scheduler.balancing.lock().replica = None;

@@ -111,8 +111,8 @@ async fn reconcile_once<M: StateMachine>(
     true
 }
 
-/// Removes learners that the registry no longer lists. While a voter change is pending, removes only those
-/// that have an active replacement on the same node.
+/// Removes learners that the registry no longer lists. While a voter change is pending, keeps those whose
+/// replacement on the same node is not active yet.
 async fn remove_learners<M: StateMachine>(
     group: &Group<M>,
     desired: &BTreeMap<MemberId, Peer>,
@@ -120,11 +120,11 @@ async fn remove_learners<M: StateMachine>(
     voters_differ: bool,
 ) {
     let active = group.active_members(group.member_timeout());
-    // Such a learner's disk was replaced before it was promoted. The leader would otherwise keep replicating
-    // to it for as long as the replica change is pending. Wait until the replacement responds, because the
-    // old disk may only have been unavailable for a while.
+    // The leader would otherwise replicate to such a learner, and refuse writes for its full disk, until the
+    // replica change ends. Wait until a replacement on the same node responds, because the old disk may only
+    // have been unavailable for a while.
     let is_replaced =
-        |old: &Peer| desired.iter().any(|(new, peer)| peer.node == old.node && active.contains(new));
+        |old: &Peer| desired.iter().all(|(new, peer)| peer.node != old.node || active.contains(new));
     let obsolete = current.learners.iter().filter(|(member, _)| !desired.contains_key(member));
     let removable = obsolete.filter(|(_, peer)| !voters_differ || is_replaced(peer));
     let removable: BTreeSet<MemberId> = removable.map(|(member, _)| *member).collect();

@@ -78,6 +78,15 @@ impl SmallDisk {
         disk
     }
 
+    /// Restarts a node with its data directory on this disk.
+    async fn adopt(&self, cluster: &Cluster, node: u64) {
+        let data_dir = cluster.node(node).data_dir();
+        cluster.stop(&[node]).await;
+        assert!(Command::new("mv").arg(&data_dir).arg(&self.path).status().expect("mv runs").success());
+        std::os::unix::fs::symlink(self.path.join("data"), &data_dir).expect("a symlink");
+        cluster.restart(&[node]);
+    }
+
     /// Fills the disk to the last byte.
     fn fill(&self) {
         let mut file = File::create(self.path.join("foreign")).expect("a file");
@@ -190,6 +199,35 @@ mod root {
     use super::*;
 
     #[tokio::test]
+    async fn replicas_leave_one_full_disk_of_five() {
+        tools::require_root();
+        let cluster = Cluster::builder().nodes(5).start().await;
+        let disk = SmallDisk::mount(&cluster.dir().join("small"), 256 * MIB);
+        disk.adopt(&cluster, 1).await;
+        let client = cluster.client().await;
+        let groups: [(u64, &[u64]); 5] =
+            [(1, &[1, 2, 3]), (2, &[2, 3, 4]), (3, &[3, 4, 5]), (4, &[4, 5, 1]), (5, &[5, 1, 2])];
+        cluster.join(&client, &groups).await;
+        load(&client, "kept", 8).await;
+        cluster.flotilla(&["ctl", "transfer-leader", "1", "1"]).await.expect(0, &[]);
+
+        disk.fill();
+        eventually("node 1 hosts only the controller", WAIT_TIMEOUT, async || {
+            let registry = client.admin().registry().await.map_err(|error| error.to_string())?;
+            let is_done = registry.groups.iter().all(|group| {
+                group.change.is_none()
+                    && group.replicas.len() == 3
+                    && group.has_replica_on(1) == (group.gid == 0)
+            });
+            is_done.then_some(()).ok_or(format!("{registry:?}"))
+        })
+        .await;
+        load(&client, "new", 8).await;
+        delete(&client, "kept", 8).await;
+        cluster.finish().await;
+    }
+
+    #[tokio::test]
     async fn node_restarts_on_a_full_disk_and_resumes_after_deletes() {
         tools::require_root();
         let builder =
@@ -197,10 +235,7 @@ mod root {
         let cluster = builder.start().await;
         let disk = SmallDisk::mount(&cluster.dir().join("small"), 320 * MIB);
         let data_dir = cluster.node(1).data_dir();
-        cluster.stop(&[1]).await;
-        assert!(Command::new("mv").arg(&data_dir).arg(&disk.path).status().expect("mv runs").success());
-        std::os::unix::fs::symlink(disk.path.join("data"), &data_dir).expect("a symlink");
-        cluster.restart(&[1]);
+        disk.adopt(&cluster, 1).await;
         let client = cluster.client().await;
         cluster.join(&client, &[(1, &[1])]).await;
         load(&client, "kept", 1).await;

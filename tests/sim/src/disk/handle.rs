@@ -25,6 +25,8 @@ const STALL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const REPORTED_TOTAL_BYTES: u64 = 512 * 1024;
 /// The free space of a disk without a capacity limit.
 const UNLIMITED_FREE_BYTES: u64 = 1 << 40;
+/// The least free space that a disk reports because of its size, just above the high watermark.
+const SIZED_FREE_BYTES_MIN: u64 = 193 * 1024;
 
 /// Unreachable inodes are freed after this many directory removals.
 const GC_AFTER_REMOVALS: u64 = 64;
@@ -37,6 +39,8 @@ pub struct DiskState {
     pub image: DiskImage,
     pub rng: Rng,
     pub faults: DiskFaults,
+    /// See `SimDisk::set_size`.
+    pub size_bytes: Option<u64>,
     pub incarnation: u64,
     /// The number of modifications that still succeed (see `SimDisk::detach_after`), or `None` for no limit.
     pub operations_left: Option<u64>,
@@ -54,6 +58,7 @@ impl DiskState {
             image: DiskImage::default(),
             rng,
             faults: DiskFaults::default(),
+            size_bytes: None,
             incarnation: 0,
             operations_left: None,
             stats: DiskStats::default(),
@@ -101,7 +106,12 @@ impl DiskState {
 
     /// Returns the total size of all files, counting hard links to one file once.
     pub fn used_bytes(&self) -> u64 {
-        let files: BTreeSet<Inode> = self.image.all_files().into_iter().map(|(_, file)| file).collect();
+        self.bytes_under(Path::new("/"))
+    }
+
+    fn bytes_under(&self, dir: &Path) -> u64 {
+        let files = self.image.all_files().into_iter().filter(|(path, _)| path.starts_with(dir));
+        let files: BTreeSet<Inode> = files.map(|(_, file)| file).collect();
         files.into_iter().map(|file| self.image.bytes(file).len() as u64).sum()
     }
 
@@ -360,7 +370,13 @@ impl FileSystem for DiskHandle {
     fn space(&self, _: &Path) -> io::Result<FileSystemSpace> {
         let mut state = self.lock_for_read()?;
         state.stats.limited_measurements += u64::from(state.faults.capacity_bytes.is_some());
-        Ok(FileSystemSpace { total_bytes: REPORTED_TOTAL_BYTES, free_bytes: state.free_bytes() })
+        let unused = |size: u64| size.saturating_sub(state.used_bytes()).max(SIZED_FREE_BYTES_MIN);
+        let free_bytes = state.free_bytes().min(state.size_bytes.map_or(u64::MAX, unused));
+        Ok(FileSystemSpace { total_bytes: REPORTED_TOTAL_BYTES, free_bytes })
+    }
+
+    fn tree_bytes(&self, dir: &Path) -> u64 {
+        self.lock_for_read().map_or(0, |state| state.bytes_under(dir))
     }
 }
 

@@ -136,6 +136,12 @@ impl SimDisk {
         self.state.lock().faults = faults;
     }
 
+    /// Limits the reported free space to what is left of `bytes`, whatever the faults. The disk gets close to
+    /// the high watermark but stays above it, so that its size alone refuses no write.
+    pub fn set_size(&self, bytes: Option<u64>) {
+        self.state.lock().size_bytes = bytes;
+    }
+
     /// Returns the active faults.
     pub fn faults(&self) -> DiskFaults {
         self.state.lock().faults.clone()

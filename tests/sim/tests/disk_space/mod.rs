@@ -19,7 +19,9 @@ const KIB: u64 = 1024;
 const SETTLE: Duration = Duration::from_secs(10);
 
 /// Runs `script` on four nodes with one shard. Group 1 on nodes 1 to 3 owns it, and node 4 is empty.
+/// The scheduler moves no replica there.
 fn simulate(settings: NodeSettings, script: impl AsyncFnOnce(Arc<World>, Client)) {
+    let settings = NodeSettings { replica_changes_max: 0, ..settings };
     let plan = SimPlan { settings, ..scripted::plan(4, 1, vec![(1, vec![1, 2, 3])]) };
     scripted::with_cluster(plan, async |world, client| {
         client.put("kept", "value").await.expect("a write");
