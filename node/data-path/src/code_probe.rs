@@ -26,6 +26,8 @@ flotilla_env::names! {
     MOVE_ACKNOWLEDGED = "move_acknowledged";
     /// The scheduler began to move a replica off a disk that is short of space.
     SPACE_MOVE = "space_move";
+    /// The controller's leader committed shard moves that it had planned itself.
+    AUTO_REBALANCED = "auto_rebalanced";
     /// A retried write received the reply stored in its session.
     DEDUP_HIT = "dedup_hit";
     /// The source refused a request for a move that has already ended.

@@ -21,7 +21,7 @@ const fn sometimes(name: &'static str, description: &'static str) -> SometimesAs
 }
 
 /// All sometimes-assertions.
-pub const ALL: [SometimesAssertion; 82] = [
+pub const ALL: [SometimesAssertion; 84] = [
     sometimes("elections", "a group elected a leader after its first one"),
     sometimes("group_woken", "a group hibernated and was woken"),
     sometimes("hibernation_lost_quorum", "a hibernating leader lost contact with its quorum"),
@@ -30,6 +30,8 @@ pub const ALL: [SometimesAssertion; 82] = [
     sometimes("snapshot_resumed", "an interrupted snapshot transfer was resumed"),
     sometimes("moves", "a shard moved to another group"),
     sometimes("space_move", "a replica left a disk that was short of space"),
+    sometimes("auto_rebalanced", "the controller moved shards by itself"),
+    sometimes("auto_rebalanced_under_faults", "the controller moved shards by itself during the faults"),
     sometimes("ssts_ingested", "a replica ingested rows of a moving shard as an SST"),
     sometimes("steps_pipelined", "a chunk was proposed while the previous one was being committed"),
     sometimes("seals", "the source of a move sealed the shard"),

@@ -25,6 +25,7 @@
 //!   7. checks       run the history checkers                                   (final_checks)
 //!
 //!   throughout      poll every node and check the invariants                   (monitor, observe)
+//!                   in some seeds, let the controller rebalance a skewed load  (balancing)
 //!                   with --users, enforce and change access rules              (user_workload)
 //!                   with --scale, shrink and grow a large cluster              (scale)
 //!                   hash every message, poll and outcome                       (trace)
@@ -56,6 +57,7 @@
 //! be paused, as with `SIGSTOP`. [`net`], [`disk`] and [`objstore`] list what they do not model.
 
 pub mod availability;
+mod balancing;
 pub mod clock;
 pub mod clock_jump;
 pub mod continuous;

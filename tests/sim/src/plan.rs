@@ -123,6 +123,8 @@ pub struct SimPlan {
     pub scale: bool,
     /// Whether the controller creates groups by itself.
     pub auto_join: bool,
+    /// Whether the controller moves shards by itself, under a skewed and shifting load.
+    pub balances: bool,
     /// Whether the cluster setting `replicas` rises and falls during the faults.
     pub resize: bool,
     /// Whether the nodes are upgraded, rolled back and finalized during the faults.
@@ -248,6 +250,10 @@ pub struct Overrides {
     /// Let the controller create groups by itself, with the cluster setting `groups-per-node`.
     #[arg(long, conflicts_with_all = ["case", "operator_errors"])]
     pub auto_join: bool,
+    /// Whether the controller rebalances a skewed and shifting load. Without any other override, it does in
+    /// a quarter of the seeds.
+    #[arg(long, conflicts_with_all = ["case", "operator_errors", "scale"])]
+    pub balances: Option<bool>,
     /// Raise the cluster setting `replicas` when the faults begin, and lower it halfway through them.
     #[arg(long, conflicts_with_all = ["case", "operator_errors"])]
     pub resize: bool,
@@ -321,6 +327,7 @@ impl Overrides {
             ("schedules", self.schedules),
             ("partial-failure", self.partial_failure),
             ("restores", self.restores),
+            ("balances", self.balances),
             ("short-retention", self.short_retention),
         ];
         for (name, choice) in choices {
@@ -359,7 +366,8 @@ impl SimPlan {
     /// Draws the plan for `seed` and applies `overrides`.
     pub fn from_seed(seed: u64, overrides: &Overrides) -> Self {
         // Overrides aim at something else, and every regression seed has some.
-        let drawn = Scenario::draw(seed).filter(|_| *overrides == Overrides::default());
+        let is_plain = Overrides { balances: None, ..overrides.clone() } == Overrides::default();
+        let drawn = Scenario::draw(seed).filter(|_| is_plain);
         let mut plan = match overrides.continuous.or(drawn) {
             None => Self::draw(seed, overrides),
             continuous => Self {
@@ -383,6 +391,12 @@ impl SimPlan {
             plan.workload.uses_gateway = true;
             // Commands that share a commit leave one event for each key, which the checker takes for a loss.
             plan.watchers = 0;
+        }
+        let suits_balancing = is_plain && plan.groups.len() > 1 && plan.shards >= 4;
+        if overrides.balances.unwrap_or(suits_balancing && Rng::new(seed).fork("balancing", 0).permille(600))
+        {
+            crate::balancing::adapt(&mut plan);
+            plan.fault_duration = overrides.faults_ms.map_or(plan.fault_duration, Duration::from_millis);
         }
         overrides.scale.into_iter().fold(plan, crate::scale::plan)
     }
@@ -465,6 +479,7 @@ impl SimPlan {
             resize: overrides.resize,
             upgrade: overrides.upgrade,
             continuous: None,
+            balances: false,
             scale: false,
             redis: false,
             disk_loss_host: rng.range(1, nodes),
@@ -496,12 +511,13 @@ impl SimPlan {
         let bank_clients = self.txn_clients * 2 / 5;
         // A clock that jumps ahead shortens the retention.
         let may_compact = self.short_retention || self.classes.contains(&FaultClass::Clock);
+        let slowdown = if self.balances { crate::balancing::SLOWDOWN } else { 1 };
         workload::TxnOptions {
             first_client: self.clients as u64,
             list_clients: self.txn_clients - bank_clients,
             bank_clients,
             watchers: self.watchers,
-            think_time: Duration::ZERO..Duration::from_millis(rng.one_of(&[50, 150, 400])),
+            think_time: Duration::ZERO..Duration::from_millis(rng.one_of(&[50, 150, 400])) * slowdown,
             watcher_pause: Duration::ZERO..Duration::from_millis(rng.one_of(&[200, 2_000, 8_000])),
             retention: if may_compact { Duration::ZERO } else { DEFAULT_RETENTION },
             uses_gateway: self.workload.uses_gateway,
@@ -525,6 +541,7 @@ impl SimPlan {
             entry("cloud migrations", format!("{}, {:?}", self.migrates, self.object_store_faults)),
             entry("backup schedule", self.schedules.to_string()),
             entry("continuous backup", format!("{:?}", self.continuous)),
+            entry("rebalancing", self.balances.to_string()),
             entry("restore", self.restores.to_string()),
             entry("clients", format!("{} and {} administrators", self.clients, self.admins)),
             entry("Redis clients", self.redis.to_string()),
@@ -691,7 +708,7 @@ mod tests {
     fn seeds_map_to_stable_plans() {
         let describe_seed = |seed| {
             let SimPlan { nodes, classes, fault_duration, disk_loss_host, admin_interval, .. } =
-                SimPlan::from_seed(seed, &Overrides::default());
+                SimPlan::from_seed(seed, &Overrides { balances: Some(false), ..Overrides::default() });
             format!(
                 "{nodes} nodes, {classes:?} for {fault_duration:?}, disk loss on {disk_loss_host}, \
                  {admin_interval:?}"

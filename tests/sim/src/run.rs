@@ -179,6 +179,7 @@ async fn start_cluster(world: &Arc<World>, context: &WorkloadContext) -> Result<
     if plan.scale {
         Box::pin(crate::scale::measure(world, &client)).await?;
     }
+    Box::pin(crate::balancing::start_load(world, &client)).await;
     Ok(client)
 }
 
@@ -283,6 +284,7 @@ async fn run_phases(
         Box::pin(crate::equal_deadlines::check(world, &client, 30)).await?;
     }
     run_status::enter_phase("final convergence");
+    Box::pin(crate::balancing::wait_until_stopped(world, &client)).await?;
     wait_for_convergence(world, &client).await?;
     idle_checks::wait_for_polls_to_end(world).await;
     Box::pin(idle_checks::check_leaks(world)).await;
@@ -411,6 +413,7 @@ pub async fn join_initial_groups(world: &Arc<World>, context: &WorkloadContext, 
         world.record_event("join_failed", None, &error.to_string());
         sleep(pause).await;
     }
+    Box::pin(crate::balancing::enable(world, &client)).await;
     client
 }
 

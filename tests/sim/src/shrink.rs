@@ -87,8 +87,15 @@ fn first_message<'a>(summary: &'a SeedSummary, kind: &str) -> &'a str {
 /// Returns the overrides that are one step smaller than `current`, largest reductions first.
 fn smaller_candidates(seed: u64, current: &Overrides) -> Vec<Overrides> {
     let plan = SimPlan::from_seed(seed, current);
-    let current = &Overrides { continuous: plan.continuous, ..current.clone() };
+    let current = &Overrides {
+        continuous: plan.continuous,
+        balances: current.balances.or(plan.balances.then_some(true)),
+        ..current.clone()
+    };
     let mut candidates = Vec::new();
+    if plan.balances {
+        candidates.push(Overrides { balances: Some(false), ..current.clone() });
+    }
     if plan.migrates {
         candidates.push(Overrides { migrates: Some(false), ..current.clone() });
     }
@@ -140,8 +147,10 @@ mod tests {
     fn every_candidate_is_smaller() {
         let overrides = Overrides::default();
         let size = |plan: &SimPlan| {
-            let extra_phases =
-                usize::from(plan.migrates) + usize::from(plan.schedules) + usize::from(plan.restores);
+            let extra_phases = usize::from(plan.migrates)
+                + usize::from(plan.schedules)
+                + usize::from(plan.restores)
+                + usize::from(plan.balances);
             extra_phases
                 + plan.fault_duration.as_millis() as usize
                 + plan.classes.len()

@@ -15,6 +15,7 @@ use flotilla_sim::shrink;
 mod address_change;
 mod auto_join;
 mod backups;
+mod balancing;
 mod batches;
 mod broken_links;
 mod continuous;

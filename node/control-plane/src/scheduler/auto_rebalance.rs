@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use flotilla_node_data::code_probe;
 use flotilla_node_data::replica::Replicas;
 use flotilla_proto::ctrl_v1::{GroupLoad, HotShard, Move, MoveMany};
 use flotilla_proto::format;
@@ -131,6 +132,7 @@ impl Rebalancer {
             if !self.propose(controller, MoveMany { base: config.num, moves }).await {
                 return;
             }
+            scheduler.context.env.failpoints.hit(code_probe::AUTO_REBALANCED);
             info!(event = "auto_rebalance", config = self.config, "{description}");
             description
         };

@@ -182,3 +182,13 @@ fn histories_through_the_gateway_are_linearizable_under_faults() {
     let flags = "--with crash,partition --migrates false --clients 6 --watchers 0 --faults-ms 8000";
     assert_seeds_reach(1..=4, flags, &["gateway_ops", "gateway_repeats", "moves", "crashes"]);
 }
+
+/// Plain seeds have no upgrade, and few of them have both rebalancing and a cutover.
+#[test]
+fn rebalancing_runs_during_an_upgrade_and_a_cutover() {
+    let flags =
+        "--balances true --shards 8 --clients 2 --txn-clients 0 --watchers 0 --admins 0 --faults-ms 15000";
+    for mode in ["--upgrade --migrates false", "--continuous cutover"] {
+        assert_seeds_reach(1..=2, &format!("{flags} {mode}"), &["auto_rebalanced"]);
+    }
+}
