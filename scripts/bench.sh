@@ -4,7 +4,7 @@
 #
 #   scripts/bench.sh [path of the flotilla binary]
 #
-# BENCH_PARTS selects the parts (default: all but collections and scaling; about two hours and 20 GB of disk):
+# BENCH_PARTS selects the parts (default: all but collections, scaling and balancing; two hours, 20 GB of disk):
 #
 #   comparison   puts, gets and scans on the default cluster, beside three etcd members and one Redis server
 #   groups       idle cost, puts and gets with 256 shards in different numbers of groups
@@ -14,13 +14,14 @@
 #   gateway      puts and gets through plain gRPC (flotilla.v1.Kv), beside etcd
 #   distance     puts and gets with a delay between the nodes, beside etcd
 #   scaling      puts, transactions and gets on 3, 6 and 9 nodes with equal CPU limits, beside etcd
+#   balancing    throughput and moves while 6 such nodes spread hot shards that start in one group
 #   moves        shard moves in a cluster of nine groups
 #   redis        the Redis protocol: SET with and without pipelines, and a script beside four INCR loops
 #   collections  lists, hashes, sorted sets and BullMQ, beside a replicated Valkey and Kvrocks
 #   k6           puts and gets through plain gRPC beside etcd, with Grafana's k6 as the load generator
 #   backup       the cost of continuous backup, and the write pauses of a backup and a cutover; needs jq and curl
 #
-# Each of the first eight saves its raw results as PART.json, draws PART.svg and prints a table for the page.
+# Each of the first nine saves its raw results as PART.json, draws PART.svg and prints a table for the page.
 # `flotilla-lab bench plot FILE...` does the last two again without measuring. scripts/tool.sh provides the
 # peers. The other parts only print their results.
 #
@@ -32,7 +33,7 @@
 #   BENCH_BASE_PORT       first port; the script uses 400 for each cluster (default: 17100)
 #   BENCH_PEERS           systems to compare with; "" for none (default: "etcd redis")
 #   BENCH_ETCD            etcd's binary (default: that of scripts/tool.sh)
-#   BENCH_SECONDS         length of each run, except in `large` (default: 10)
+#   BENCH_SECONDS         length of each run, except in `large` and `balancing` (default: 10)
 #   BENCH_WARM_UP         unmeasured load before each run (default: 1s)
 #   BENCH_ROUNDS          runs per system and workload; the median is reported (default: 3)
 #   BENCH_OPS             comparison, gateway, distance: workloads (default: put,get; comparison adds scan)
@@ -52,17 +53,18 @@
 #   BENCH_BACKUP_MEMORY   backup: memory limit of each of the six nodes (default: 512MiB)
 #   BENCH_BACKUP_RATE     backup: puts per second during the cutover and the lighter backups (default: 1000)
 #   BENCH_NODES           scaling: numbers of nodes (default: 3,6,9)
-#   BENCH_CGROUP          scaling: a writable cgroup whose children have the CPU controller; for root, that is
+#   BENCH_HOT_SECONDS     balancing: time for which each hot set lasts (default: 480); the even one lasts an eighth
+#   BENCH_CGROUP          both: a writable cgroup whose children have the CPU controller; for root, that is
 #                         /sys/fs/cgroup (the default), or /sys/fs/cgroup/cpu with cgroups v1
-#   BENCH_NODE_MILLICORES scaling: CPU limit of each node, at least 50 (default: 125)
+#   BENCH_NODE_MILLICORES both: CPU limit of each node, at least 50 (default: 125)
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/dist/flotilla}
 readonly ALL_PARTS="comparison groups ycsb large transactions gateway distance moves redis k6 backup \
-collections scaling"
-readonly PARTS=${BENCH_PARTS:-${ALL_PARTS% collections scaling}} PEERS=${BENCH_PEERS-etcd redis}
+collections scaling balancing"
+readonly PARTS=${BENCH_PARTS:-${ALL_PARTS% collections *}} PEERS=${BENCH_PEERS-etcd redis}
 readonly RESULTS=${BENCH_RESULTS:-wiki/performance} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
 readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=400
 readonly RUN_SECONDS_MIN=10 BUSY_PERCENT_MAX=20
@@ -112,7 +114,7 @@ for peer in ${PEERS//,/ }; do
 done
 [ -x "$FLOTILLA" ] && [ -x "$FLOTILLA-lab" ] ||
     fail "$FLOTILLA or $FLOTILLA-lab is missing; make bench builds them"
-for seconds in "$RUN_SECONDS" "${BENCH_LARGE_SECONDS:-600}"; do
+for seconds in "$RUN_SECONDS" "${BENCH_LARGE_SECONDS:-600}" "${BENCH_HOT_SECONDS:-480}"; do
     [[ $seconds =~ ^[1-9][0-9]*$ ]] || fail "the length of a run is '$seconds', but must be a number of seconds"
     ((seconds >= RUN_SECONDS_MIN)) ||
         refuse_to_publish "runs of $seconds s are too short: measure for at least $RUN_SECONDS_MIN s"
@@ -327,7 +329,7 @@ start_distant_cluster() {
     export FLOTILLA_ENDPOINTS
     retry flotilla "$FLOTILLA" init --if-needed --join 1=1,2,3 --join 2=2,3,1
     wait_until_ready flotilla
-    pin_leaders 2
+    for node in 1 2; do retry flotilla "$FLOTILLA" ctl transfer-leader "$node" "$node"; done
 }
 
 run_distance() {
@@ -586,18 +588,11 @@ run_collections() {
         "Valkey with WAITAOF=$REDIS_PORT" "Kvrocks=$kvrocks_port"
 }
 
-# pin_leaders NODES: makes node i lead group i, because a node with two leaders would limit all transactions.
-pin_leaders() {
-    local node
-    for node in $(seq "$1"); do retry flotilla "$FLOTILLA" ctl transfer-leader "$node" "$node"; done
-}
-
 run_scaling() {
     local counts=${BENCH_NODES:-3,6,9} count index=0 clusters=() pid
     for count in ${counts//,/ }; do
         # 3, 6 and 9 divide this number of shards, so all groups get the same load.
-        start_cluster "$index" --nodes "$count" --groups "$count" --shards 72
-        pin_leaders "$count"
+        start_cluster "$index" --nodes "$count" --groups-per-node 1 --shards 72
         clusters+=(--cluster "flotilla=$(endpoints "$index" "$count")")
         if has_peer etcd; then
             start_etcd $((index + 1)) "$count"
@@ -606,12 +601,24 @@ run_scaling() {
         index=$((index + 2))
     done
     for pid in "${pids[@]}" $(awk 1 "$dir"/flotilla-*/node-*/pid); do limit_cpu "$pid"; done
-    describe_flotilla "72 shards; each node leads one group and has ${BENCH_NODE_MILLICORES:-125} millicores; \
+    describe_flotilla "72 shards; one group and ${BENCH_NODE_MILLICORES:-125} millicores per node; \
 the callers share 4 Rust clients"
     if has_peer etcd; then
         describe_etcd "each member once; a member has the same CPU limit, and a copy of all data"
     fi
+    # The controller spreads the leaders of a new cluster after 10 seconds.
+    sleep $((2 * RUN_SECONDS))
     measure scaling "${clusters[@]}" --disk "$dir" "${TIMING[@]}"
+}
+
+run_balancing() {
+    local seconds=${BENCH_HOT_SECONDS:-480} pid
+    start_cluster 0 --nodes 6 --groups-per-node 1
+    for pid in $(awk 1 "$dir"/flotilla-0/node-*/pid); do limit_cpu "$pid"; done
+    describe_flotilla "6 nodes with ${BENCH_NODE_MILLICORES:-125} millicores each; default settings, with 64 shards \
+in 6 groups; 90% gets and 10% puts"
+    measure balancing --endpoints "$(endpoints 0 6)" --disk "$dir" --reads 90 --duration "$seconds" \
+        --even $(((seconds + 7) / 8)) --warm-up $((seconds / 16))
 }
 
 for part in ${PARTS//,/ }; do

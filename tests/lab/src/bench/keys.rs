@@ -46,13 +46,20 @@ pub struct KeySpace {
     prefix: String,
     count: u32,
     zipf: Option<Zipf>,
+    /// The only keys that are drawn, if there are any.
+    hot: Vec<u32>,
 }
 
 impl KeySpace {
     /// Creates a key space of `count` keys, or of one key if `count` is 0.
     pub fn new(prefix: &str, count: u32, distribution: Distribution) -> Self {
         let zipf = (distribution == Distribution::Zipfian).then(|| Zipf::new(count.max(1)));
-        Self { prefix: prefix.to_owned(), count: count.max(1), zipf }
+        Self { prefix: prefix.to_owned(), count: count.max(1), zipf, hot: Vec::new() }
+    }
+
+    /// Makes [`Self::sample`] draw uniformly from the keys `hot`, unless there are none.
+    pub fn with_hot_keys(self, hot: Vec<u32>) -> Self {
+        Self { hot, ..self }
     }
 
     /// Returns the number of keys.
@@ -62,6 +69,9 @@ impl KeySpace {
 
     /// Draws a key number from the distribution.
     pub fn sample(&self, rng: &Rng) -> u32 {
+        if !self.hot.is_empty() {
+            return self.hot[rng.index(self.hot.len())];
+        }
         let count = u64::from(self.count);
         let number = match &self.zipf {
             None => rng.below(count),

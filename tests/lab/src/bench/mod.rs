@@ -16,12 +16,13 @@
 //! * [`compare`] and [`matrix`], which alternate between targets and compute their ratios.
 //! * [`group_curve`], which compares clusters with different numbers of groups.
 //! * [`scaling`], which compares clusters with different numbers of nodes.
+//! * [`balancing`], which follows a cluster while it spreads hot shards.
 //! * [`long_run`], which follows compaction and memory with more data than the cache holds.
 //! * [`transactions`], which compares transactions, and puts with and without [`watchers`].
 //! * [`shard_move`], which measures shard moves.
 //! * [`write_gaps`], which measures write unavailability during leader changes.
 //!
-//! [`results`] holds what the first five have measured, and renders it as a table and a plot.
+//! [`results`] holds what the first six have measured, and renders it as a table and a plot.
 //!
 //! # Method
 //!
@@ -43,6 +44,7 @@
 //! share a key, the search for a linearization may stop undecided and miss a stale read. The reads that it
 //! has not decided do not count as checks.
 
+mod balancing;
 pub mod cli;
 mod compare;
 mod disk;

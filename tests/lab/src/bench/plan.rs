@@ -42,6 +42,8 @@ pub struct BenchPlan {
     pub keys: u32,
     /// The distribution from which keys are drawn. The workloads of YCSB ignore it.
     pub distribution: Distribution,
+    /// The numbers of the only keys that the clients use. If it is empty, they use all.
+    pub hot_keys: Vec<u32>,
     /// The size of each value, from 16 bytes to 1 MiB.
     pub value_bytes: usize,
     /// The percentage of reads in [`Op::Mixed`].
@@ -72,6 +74,7 @@ impl Default for BenchPlan {
             connections: 1,
             keys: 10_000,
             distribution: Distribution::Uniform,
+            hot_keys: Vec::new(),
             value_bytes: 256,
             reads_percent: 50,
             scan_rows: 100,

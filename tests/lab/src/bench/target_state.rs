@@ -54,7 +54,7 @@ impl TargetState {
 
     /// Returns the key space for puts, gets and scans.
     pub fn keys(plan: &BenchPlan) -> KeySpace {
-        KeySpace::new(&plan.prefix, plan.keys, plan.key_distribution())
+        KeySpace::new(&plan.prefix, plan.keys, plan.key_distribution()).with_hot_keys(plan.hot_keys.clone())
     }
 
     /// Returns a fresh key space for an append run, so that its keys start empty and have no other writers.

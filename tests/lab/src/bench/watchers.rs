@@ -127,7 +127,8 @@ async fn probe(
     }
 }
 
-async fn connect(endpoints: &[String], credentials: &Credentials) -> Result<Client, BenchError> {
+/// Connects a Rust client.
+pub async fn connect(endpoints: &[String], credentials: &Credentials) -> Result<Client, BenchError> {
     let options = ClientOptions::new(endpoints.iter().cloned());
     let client = Client::connect_with(options, &credentials.environment()).await;
     let client = client.map_err(|error| BenchError::Connect {

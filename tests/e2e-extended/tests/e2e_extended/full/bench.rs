@@ -82,6 +82,11 @@ async fn saved_results_are_drawn_as_tables_and_plots() {
             format!("scaling --cluster flotilla={two} --disk {root} --duration 1s"),
             "| txn | flotilla | 1 |",
         ),
+        (
+            "balancing",
+            format!("balancing --endpoints {two} --disk {root} --even 1s --duration 1s"),
+            "| in group 2 | 32 |",
+        ),
         ("large", format!("large --dir {root}/two --duration 2s"), "| 1 to 2 |"),
         ("transactions", format!("transactions {two_clusters} --watchers 20"), "| txn | 4 | 1 | flotilla |"),
     ];

@@ -6,6 +6,7 @@
 //! | `bench matrix` | [`matrix`] | the same for many workloads and client counts |
 //! | `bench groups` | [`local`] | idle cost and throughput by the number of groups |
 //! | `bench scaling` | [`scaling`] | throughput by the number of nodes |
+//! | `bench balancing` | [`scaling`] | throughput and moves while the cluster spreads hot shards |
 //! | `bench large` | [`local`] | throughput, write amplification and memory over one long run |
 //! | `bench plot` | [`results`] | nothing; it draws saved results |
 //! | `bench delay` | [`delay`] | nothing; it delays the connections to a port |
@@ -57,11 +58,13 @@ enum BenchCommand {
     Groups(Box<local::GroupsArgs>),
     /// Compare the puts, transactions and gets of clusters with different numbers of nodes
     Scaling(Box<scaling::ScalingArgs>),
+    /// Follow throughput and shard moves after the load turns to one group, and then to another
+    Balancing(Box<scaling::BalancingArgs>),
     /// Follow throughput, write amplification and memory of a local cluster through one long mixed workload
     Large(Box<local::LargeArgs>),
     /// Compare targets on transactions, puts and gets, and measure the cost of watchers
     Transactions(Box<transactions::TransactionsArgs>),
-    /// Draw the saved results of the five commands above as SVG plots, and print their tables
+    /// Draw the saved results of the six commands above as SVG plots, and print their tables
     Plot(results::PlotArgs),
     /// Forward a local port with a delay, to simulate the distance between nodes
     Delay(delay::DelayArgs),
@@ -78,6 +81,7 @@ pub async fn run(global: &GlobalArgs, args: BenchArgs) -> Result<()> {
         Some(BenchCommand::Matrix(args)) => Box::pin(matrix::run(global, *args)).await,
         Some(BenchCommand::Groups(args)) => Box::pin(local::run_groups(global, *args)).await,
         Some(BenchCommand::Scaling(args)) => Box::pin(scaling::run(global, *args)).await,
+        Some(BenchCommand::Balancing(args)) => Box::pin(scaling::run_balancing(global, *args)).await,
         Some(BenchCommand::Large(args)) => Box::pin(local::run_large(global, *args)).await,
         Some(BenchCommand::Transactions(args)) => Box::pin(transactions::run(global, *args)).await,
         Some(BenchCommand::Plot(args)) => results::plot(&args),

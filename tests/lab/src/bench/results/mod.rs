@@ -3,6 +3,7 @@
 //! Measuring and drawing are separate steps, so the plots of `wiki/Performance.md` can be drawn again from
 //! the files beside them. That page explains the columns of the tables.
 
+mod balancing;
 mod comparison;
 mod group_curve;
 mod long_run;
@@ -14,6 +15,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
+use crate::bench::balancing::Phase;
 use crate::bench::compare::ComparisonRow;
 use crate::bench::disk::FsyncLatency;
 use crate::bench::group_curve::GroupCurve;
@@ -54,6 +56,8 @@ pub enum Measurements {
     Groups(GroupCurve),
     /// Clusters with different numbers of nodes.
     Scaling(ScalingResults),
+    /// An even placement of the hot shards, and then each uneven one.
+    Balancing(Vec<Phase>),
     /// One long run.
     Large(Box<LongRun>),
     /// Transactions and watchers.
@@ -77,6 +81,7 @@ impl Results {
             | Measurements::Scaling(ScalingResults { rows, .. }) => {
                 rows.iter().flat_map(|row| row.runs.clone()).collect()
             }
+            Measurements::Balancing(phases) => phases.iter().map(|phase| phase.report.clone()).collect(),
             Measurements::Large(run) => vec![run.report.clone()],
             Measurements::Transactions(TxnResults { rows, watch_rounds, .. }) => {
                 let puts = watch_rounds.iter().flat_map(|round| [&round.unwatched, &round.watched]);
@@ -94,6 +99,7 @@ impl Results {
             Measurements::Matrix(rows) => comparison::by_clients(rows),
             Measurements::Groups(curve) => group_curve::render(curve),
             Measurements::Scaling(results) => scaling::render(results),
+            Measurements::Balancing(phases) => balancing::render(phases),
             Measurements::Large(run) => long_run::render(run),
             Measurements::Transactions(results) => transactions::render(results),
         };
