@@ -22,6 +22,10 @@ const BALANCED_PERCENT: u64 = 50;
 const SHORT_PERCENT: u64 = 85;
 /// How far a move must leave its target below the former fill of its source.
 const MARGIN_PERCENT: u64 = 10;
+/// The fill up to which a node receives shards, and the fill above which shards leave it. The gap keeps them
+/// from moving back. Replicas leave earlier, which is usually enough.
+const SHARD_TARGET_PERCENT: u64 = 80;
+const SHARD_SOURCE_PERCENT: u64 = 90;
 const FULL_PERCENT: u64 = 100;
 
 /// What a node reports about its disk.
@@ -39,6 +43,14 @@ impl DiskUsage {
     /// Returns whether the disk is so full that replicas leave it.
     pub fn is_short(&self) -> bool {
         fill_percent(self.data_bytes, self.capacity_bytes()) > SHORT_PERCENT
+    }
+
+    /// Returns the bytes of shards that the node may receive, and the bytes of shards that should leave it.
+    pub fn shard_room_and_excess(&self) -> (u64, u64) {
+        let at_fill = |percent: u64| self.capacity_bytes() / 100 * percent;
+        let room = at_fill(SHARD_TARGET_PERCENT).saturating_sub(self.data_bytes);
+        let must_shed = self.data_bytes > at_fill(SHARD_SOURCE_PERCENT);
+        (room, if must_shed { self.data_bytes - at_fill(SHORT_PERCENT) } else { 0 })
     }
 
     fn capacity_bytes(&self) -> u64 {

@@ -180,6 +180,15 @@ fn short_disk_sheds_only_what_it_must_despite_a_backup_and_a_dead_node() {
 }
 
 #[test]
+fn node_between_the_two_marks_neither_receives_nor_sheds_shards() {
+    let at = |data_bytes, spare_bytes| {
+        DiskUsage { data_bytes, spare_bytes, ..DiskUsage::default() }.shard_room_and_excess()
+    };
+    assert_eq!([at(300, 700), at(800, 200), at(900, 100), at(950, 50)], [(500, 0), (0, 0), (0, 0), (0, 100)]);
+    assert_eq!(at(300, -1000), (0, 300), "another program has filled the disk");
+}
+
+#[test]
 fn repair_needs_room_and_prefers_the_emptier_disk() {
     let drain_to = |capacities: &[i64]| {
         let mut disks = Disks::new(capacities, &[(60, &[1, 2, 3]), (1, &[2, 3, 5])]);

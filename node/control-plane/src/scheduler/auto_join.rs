@@ -27,7 +27,7 @@ pub(super) fn availability(liveness: &Liveness, node: u64) -> Availability {
         liveness.health(node, Duration::ZERO) == Health::Alive || liveness.is_warming_up([node].into_iter());
     if !is_up || liveness.is_stopping(node) {
         Availability::Down
-    } else if liveness.is_disk_low(node) || liveness.disk(node).is_some_and(|disk| disk.is_short()) {
+    } else if liveness.is_disk_low(node) || liveness.disk_totals(node).is_some_and(|disk| disk.is_short()) {
         Availability::DiskLow
     } else {
         Availability::Up

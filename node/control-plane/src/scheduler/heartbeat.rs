@@ -7,7 +7,7 @@ use std::time::Duration;
 use flotilla_node_data::NodeContext;
 use flotilla_node_data::replica::HostedReplica;
 use flotilla_proto::ctrl_v1::{NodeHeartbeat, NodeUsage, node_heartbeat};
-use flotilla_raft_store::{DiskPressure, Group, ReplicaId, StallCause};
+use flotilla_raft_store::{DiskPressure, Group, ReplicaId, StallCause, blocking};
 use flotilla_types::{NodeId, StateMachine, cluster_version};
 use parking_lot::Mutex;
 use tokio::time::{sleep_until, timeout_at};
@@ -43,7 +43,8 @@ impl HeartbeatSender {
         // This has its own task, so that a slow disk cannot delay a heartbeat.
         let measure = async move {
             loop {
-                let measured = measure_replicas(&context);
+                // One blocking section covers all replicas, so that none costs a thread switch.
+                let measured = blocking(|| measure_replicas(&context));
                 *replica_bytes.lock() = measured;
                 sleep_until(context.store.aligned_deadline(MEASURE_INTERVAL)).await;
             }

@@ -186,6 +186,12 @@ impl Liveness {
         Some(DiskUsage { data_bytes, spare_bytes, replica_bytes })
     }
 
+    /// Like [`Liveness::disk`], without copying the size of each replica.
+    pub fn disk_totals(&self, node: u64) -> Option<DiskUsage> {
+        let NodeUsage { data_bytes, spare_bytes, .. } = self.usage(node)?;
+        Some(DiskUsage { data_bytes, spare_bytes, ..DiskUsage::default() })
+    }
+
     /// Returns the revision of the access rules in the node's latest heartbeat, however old that is.
     pub fn access_revision(&self, node: u64) -> Option<u64> {
         self.0.lock().nodes.get(&node)?.1.access_revision

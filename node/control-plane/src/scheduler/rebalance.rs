@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{
-    GroupLoad, GroupLoadReport, GroupRecord, LoadSpread, NodeUsage, PlanRebalanceResponse, PlannedMove,
-    ShardLoad,
+    GroupLoad, GroupLoadReport, GroupRecord, LoadSpread, PlanRebalanceResponse, PlannedMove, ShardLoad,
 };
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::GroupState;
@@ -31,10 +30,6 @@ const LEADER_MILLI_COST: u64 = 200_000;
 const EMPTY_SHARD_BYTES: u64 = 1024;
 /// The CPU use at which a node is overloaded.
 const OVERLOADED_CPU_PERCENT: u32 = 90;
-/// The part of a node's usable space up to which it receives shards, and the part above which shards leave
-/// it. The gap keeps them from moving back. Replicas leave earlier, which is usually enough.
-const TARGET_FILL_PERCENT_MAX: u64 = 80;
-const FULL_PERCENT: u64 = 90;
 
 struct LoadReport {
     incarnation: u64,
@@ -197,21 +192,13 @@ fn capacities(liveness: &Liveness, machine: &ShardCtrler) -> BTreeMap<u64, Capac
         let mut capacity = Capacity { is_overloaded, ..Capacity::UNLIMITED };
         for node in group.replicas.iter().map(|replica| replica.node) {
             let unknown = (if liveness.is_disk_low(node) { 0 } else { u64::MAX }, 0);
-            let (room, excess) = liveness.usage(node).map_or(unknown, room_and_excess);
+            let (room, excess) = liveness.disk_totals(node).map_or(unknown, |it| it.shard_room_and_excess());
             capacity.room_bytes = capacity.room_bytes.min(room / groups_on_node[&node]);
             capacity.excess_bytes = capacity.excess_bytes.max(excess / groups_on_node[&node]);
         }
         (group.gid, capacity)
     };
     machine.live_groups().map(capacity).collect()
-}
-
-/// Returns the bytes that a node may receive, and the bytes that should leave it.
-fn room_and_excess(usage: NodeUsage) -> (u64, u64) {
-    let at_fill = |percent: u64| usage.data_bytes.saturating_add_signed(usage.spare_bytes) / 100 * percent;
-    let room = at_fill(TARGET_FILL_PERCENT_MAX).saturating_sub(usage.data_bytes);
-    let relieved = at_fill(TARGET_FILL_PERCENT_MAX.midpoint(FULL_PERCENT));
-    (room, if usage.data_bytes > at_fill(FULL_PERCENT) { usage.data_bytes - relieved } else { 0 })
 }
 
 /// Answers `PlanRebalance`. A `tolerance_percent` of 0 selects the cluster setting.
@@ -259,18 +246,6 @@ pub(super) fn find_unsettled_group(machine: &ShardCtrler) -> Option<&GroupRecord
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn node_between_the_two_marks_neither_receives_nor_sheds() {
-        let at = |data_bytes, spare_bytes| {
-            room_and_excess(NodeUsage { data_bytes, spare_bytes, ..Default::default() })
-        };
-        assert_eq!(
-            [at(300, 700), at(800, 200), at(900, 100), at(950, 50)],
-            [(500, 0), (0, 0), (0, 0), (0, 100)]
-        );
-        assert_eq!(at(300, -1000), (0, 300), "another program has filled the disk");
-    }
 
     #[tokio::test(start_paused = true)]
     async fn leader_cost_requires_fresh_report_of_all_shards() {
