@@ -177,6 +177,12 @@ impl StoreError {
     }
 }
 
+/// Returns whether an error's `message` reports that the file system had no space, inodes or quota left.
+/// RocksDB and openraft pass such errors on only as text.
+pub fn is_out_of_space(message: &str) -> bool {
+    message.contains("No space left on device") || message.contains("Disk quota exceeded")
+}
+
 /// Formats an error and its chain of sources on one line.
 pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut message = error.to_string();
@@ -199,7 +205,7 @@ pub(crate) fn is_corrupt(error: &EngineError) -> bool {
     engine_error_kind(error) == io::ErrorKind::InvalidData
 }
 
-fn engine_error_kind(error: &EngineError) -> io::ErrorKind {
+pub(crate) fn engine_error_kind(error: &EngineError) -> io::ErrorKind {
     let Some(source) = &error.source else { return io::ErrorKind::InvalidData };
     match source.downcast_ref::<io::Error>() {
         Some(source) => source.kind(),

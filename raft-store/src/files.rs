@@ -80,12 +80,16 @@ pub struct DirEntry {
 }
 
 /// The size and the free space of a file system.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FileSystemSpace {
     /// The size of the file system.
     pub total_bytes: u64,
     /// The space that an unprivileged process may still use.
     pub free_bytes: u64,
+    /// The number of inodes, or 0 if it is not limited.
+    pub total_inodes: u64,
+    /// The inodes that an unprivileged process may still use.
+    pub free_inodes: u64,
 }
 
 /// An exclusive file lock, released when it is dropped or the process exits.
@@ -350,7 +354,12 @@ impl FileSystem for OsFileSystem {
     fn space(&self, dir: &Path) -> io::Result<FileSystemSpace> {
         let stat = rustix::fs::statvfs(dir)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        Ok(FileSystemSpace { total_bytes: bytes(stat.f_blocks), free_bytes: bytes(stat.f_bavail) })
+        Ok(FileSystemSpace {
+            total_bytes: bytes(stat.f_blocks),
+            free_bytes: bytes(stat.f_bavail),
+            total_inodes: stat.f_files,
+            free_inodes: stat.f_favail,
+        })
     }
 
     fn tree_bytes(&self, dir: &Path) -> u64 {

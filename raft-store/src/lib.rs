@@ -44,7 +44,8 @@
 //! * There are no lease reads, so every linearizable read waits for a round trip to a quorum. In return,
 //!   reads do not depend on clocks.
 //! * An idle group hibernates, but still costs a few bytes in a message to each peer node every 300 ms.
-//! * A failed write to the shared log stops every replica of the node ([`Store::is_poisoned`]).
+//! * A failed write to the shared log stops every replica of the node ([`Store::is_poisoned`]), unless it
+//!   only lacked space.
 
 mod blocking;
 mod clock_jump;
@@ -82,7 +83,7 @@ mod transport;
 
 pub use blocking::blocking;
 pub use disk::{Disk, RocksDisk, RocksOptions};
-pub use error::{LeaderInfo, MembershipError, ProposeError, ReadError, StoreError};
+pub use error::{LeaderInfo, MembershipError, ProposeError, ReadError, StoreError, is_out_of_space};
 pub use files::{
     DirEntry, File, FileLock, FileSystem, FileSystemSpace, OpenMode, OsFileSystem, write_durably,
 };

@@ -7,10 +7,12 @@ use rocksdb::{DB, Env, Options};
 
 use crate::metrics::DatabaseStats;
 
-/// Converts a RocksDB error to an `io::Error`. Corruption maps to `InvalidData`.
+/// Converts a RocksDB error to an `io::Error`. Corruption maps to `InvalidData`, and a lack of space to
+/// `StorageFull`.
 pub(crate) fn rocks_error_to_io(error: rocksdb::Error) -> io::Error {
     let kind = match error.kind() {
         rocksdb::ErrorKind::Corruption => io::ErrorKind::InvalidData,
+        _ if crate::error::is_out_of_space(error.as_ref()) => io::ErrorKind::StorageFull,
         _ => io::ErrorKind::Other,
     };
     io::Error::new(kind, error)

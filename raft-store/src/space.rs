@@ -16,6 +16,8 @@
 //! a process that is still filling the disk would take whatever is released. The watermarks compare the space
 //! that is free with a complete ballast, so releasing it never admits more writes.
 //!
+//! Free inodes have the same two watermarks, but no ballast.
+//!
 //! This module only measures. The callers decide what to refuse.
 
 use std::io;
@@ -37,6 +39,10 @@ const BALLAST_FILE: &str = "reserve";
 const BALLAST_BYTES_MAX: u64 = 128 << 20;
 /// The largest automatic low watermark. It covers the flushes and the L0 compaction of accepted writes.
 const LOW_WATERMARK_BYTES_MAX: u64 = 1 << 30;
+/// The low watermark of inodes is a quarter of them, up to this. It covers a checkpoint of every replica.
+const LOW_WATERMARK_INODES_MAX: u64 = 4096;
+/// About the number of files that a flush and a checkpoint create.
+const CHECKPOINT_INODES: u64 = 16;
 /// How long a refused snapshot is reported. The leader offers it again well within this time.
 const REFUSED_SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(10);
 
@@ -62,11 +68,15 @@ pub struct SpaceReport {
     pub full_ballast_bytes: u64,
     /// The low watermark.
     pub free_bytes_min: u64,
+    /// The inodes that this process may use.
+    pub free_inodes: u64,
+    /// The low watermark of inodes, or 0 if their number is not limited.
+    pub free_inodes_min: u64,
 }
 
 impl SpaceReport {
     fn new(limits: SpaceLimits, space: FileSystemSpace, ballast_bytes: u64) -> Self {
-        let FileSystemSpace { total_bytes, free_bytes } = space;
+        let FileSystemSpace { total_bytes, free_bytes, total_inodes, free_inodes } = space;
         let or_automatic = |bytes, automatic| if bytes == 0 { automatic } else { bytes };
         Self {
             total_bytes,
@@ -77,12 +87,30 @@ impl SpaceReport {
                 BALLAST_BYTES_MAX.min(total_bytes / 8),
             ),
             free_bytes_min: or_automatic(limits.free_bytes_min, LOW_WATERMARK_BYTES_MAX.min(total_bytes / 4)),
+            free_inodes,
+            free_inodes_min: LOW_WATERMARK_INODES_MAX.min(total_inodes / 4),
         }
     }
 
-    /// Returns the space that would be free with a complete ballast.
+    /// Returns the space that would be free with a complete ballast. If inodes are short, it is no further
+    /// above the low watermark, in proportion, than they are.
     fn spare_bytes(&self) -> u64 {
-        self.free_bytes.saturating_add(self.ballast_bytes).saturating_sub(self.full_ballast_bytes)
+        let spare =
+            self.free_bytes.saturating_add(self.ballast_bytes).saturating_sub(self.full_ballast_bytes);
+        match self.shortfall_inodes() {
+            0 => spare,
+            _ => spare.min(self.free_bytes_min.saturating_mul(self.free_inodes) / self.free_inodes_min),
+        }
+    }
+
+    /// Returns how many inodes must be freed to reach their high watermark.
+    pub fn shortfall_inodes(&self) -> u64 {
+        (self.free_inodes_min + self.free_inodes_min / 2).saturating_sub(self.free_inodes)
+    }
+
+    /// Returns whether new files of `bytes` fit without the ballast.
+    fn fits(&self, bytes: u64) -> bool {
+        self.free_bytes >= bytes && self.free_inodes >= CHECKPOINT_INODES.min(self.free_inodes_min)
     }
 
     fn high_watermark_bytes(&self) -> u64 {
@@ -168,10 +196,16 @@ impl DiskSpace {
             report: Mutex::default(),
             refused_snapshot: Mutex::default(),
         };
-        if space.measure(bytes).is_some_and(|report| report.free_bytes < report.full_ballast_bytes) {
-            space.resize(&mut space.ballast.lock(), 0);
-        }
+        space.release_ballast_for_recovery();
         space
+    }
+
+    /// Releases the whole ballast if the recovery of a database might not fit without it.
+    pub fn release_ballast_for_recovery(&self) {
+        let mut ballast = self.ballast.lock();
+        if self.measure(ballast.bytes).is_some_and(|report| report.free_bytes < report.full_ballast_bytes) {
+            self.resize(&mut ballast, 0);
+        }
     }
 
     /// Returns the pressure as of the last [`DiskSpace::refresh`].
@@ -216,19 +250,19 @@ impl DiskSpace {
 
     /// Returns whether `bytes` could be written at the last measurement, without the ballast.
     pub(crate) fn can_write(&self, bytes: u64) -> bool {
-        self.report().is_none_or(|report| report.free_bytes >= bytes)
+        self.report().is_none_or(|report| report.fits(bytes))
     }
 
     /// Returns whether `bytes` can be written now, after releasing the ballast if that makes the difference.
     /// For work that frees more space than it takes.
     pub(crate) fn can_write_with_ballast(&self, bytes: u64) -> bool {
         let Some(report) = self.refresh() else { return true };
-        if report.free_bytes >= bytes {
+        if report.fits(bytes) {
             return true;
         }
         // With less pressure, the next refresh would take the space back.
         self.pressure() == DiskPressure::Full
-            && report.free_bytes + report.ballast_bytes >= bytes
+            && report.fits(bytes.saturating_sub(report.ballast_bytes))
             && self.resize(&mut self.ballast.lock(), 0)
     }
 
@@ -294,6 +328,7 @@ impl DiskSpace {
 fn log_pressure(pressure: DiskPressure, report: &SpaceReport) {
     let free_bytes = report.free_bytes;
     let bytes_to_free = report.shortfall_bytes();
+    let inodes_to_free = report.shortfall_inodes();
     match pressure {
         DiskPressure::None => {
             tracing::info!(event = "disk_ok", free_bytes, "the disk has enough free space again");
@@ -302,12 +337,14 @@ fn log_pressure(pressure: DiskPressure, report: &SpaceReport) {
             event = "disk_low",
             free_bytes,
             bytes_to_free,
+            inodes_to_free,
             "the disk is low on space; refusing incoming shards, new replicas, backups and restores"
         ),
         DiskPressure::Full => tracing::warn!(
             event = "disk_full",
             free_bytes,
             bytes_to_free,
+            inodes_to_free,
             "the disk is nearly full; refusing writes that add data until keys are deleted or space is freed"
         ),
     }
@@ -320,7 +357,17 @@ mod tests {
     /// A ballast of 40, and watermarks of 100 and 150.
     fn report(free_bytes: u64, ballast_bytes: u64) -> SpaceReport {
         let limits = SpaceLimits { full_ballast_bytes: 40, free_bytes_min: 100 };
-        SpaceReport::new(limits, FileSystemSpace { total_bytes: 10_000, free_bytes }, ballast_bytes)
+        let space = FileSystemSpace { total_bytes: 10_000, free_bytes, ..FileSystemSpace::default() };
+        SpaceReport::new(limits, space, ballast_bytes)
+    }
+
+    #[test]
+    fn inodes_have_the_same_watermarks() {
+        use DiskPressure::{Full, Low, None};
+        let with_inodes = |free_inodes| SpaceReport { free_inodes, free_inodes_min: 20, ..report(5000, 40) };
+        assert_eq!([30, 29, 20, 19].map(|free| with_inodes(free).pressure(None)), [None, Low, Low, Full]);
+        assert_eq!([29, 30].map(|free| with_inodes(free).pressure(Full)), [Full, None]);
+        assert_eq!([15, 16].map(|free| with_inodes(free).fits(1)), [false, true]);
     }
 
     #[test]
@@ -350,7 +397,7 @@ mod tests {
     #[test]
     fn automatic_limits_are_small_on_any_disk() {
         let limits = |total_bytes| {
-            let space = FileSystemSpace { total_bytes, free_bytes: 0 };
+            let space = FileSystemSpace { total_bytes, ..FileSystemSpace::default() };
             let report = SpaceReport::new(SpaceLimits::default(), space, 0);
             (report.full_ballast_bytes >> 20, report.free_bytes_min >> 20)
         };

@@ -33,6 +33,7 @@ use crate::clock_jump::JumpDetector;
 use crate::disk::{Disk, RocksDisk, RocksOptions};
 use crate::error::StoreError;
 use crate::files::{FileLock, FileSystem, OsFileSystem, create_dir_durably, sync_parent_dir, write_durably};
+use crate::group::disk_space::DeadDataEstimator;
 use crate::group::heartbeat;
 use crate::group::hibernation::HibernatingGroups;
 use crate::group::linger::NodeLinger;
@@ -146,6 +147,8 @@ pub struct Store {
     clock: Arc<dyn Clock>,
     clock_jumps: JumpDetector,
     open_replicas: Mutex<BTreeSet<ReplicaId>>,
+    /// Kept here, so that a replica that is reopened still knows what has been deleted.
+    pub(crate) dead_data: Mutex<BTreeMap<ReplicaId, Arc<Mutex<DeadDataEstimator>>>>,
     pub(crate) log_size: Arc<LogSize>,
     memory: MemoryBudget,
     /// The time and the result of the last [`Store::directory_bytes`].
@@ -198,9 +201,16 @@ impl Store {
         new_dir::finish(files, &dir);
         let space = Arc::new(DiskSpace::open(options.disk.clone(), &dir, options.space_limits));
         let (log, marker, sequence) = open_log(&dir, &*options.disk)?;
-        let writer =
-            LogWriter::start(log.clone(), Some(marker), sequence, options.writer_mode, &options.disk, env)
-                .map_err(failed("start the log writer for"))?;
+        let writer = LogWriter::start(
+            log.clone(),
+            Some(marker),
+            sequence,
+            options.writer_mode,
+            &options.disk,
+            space.clone(),
+            env,
+        )
+        .map_err(failed("start the log writer for"))?;
         let data = dir.join(DATA_DIR);
         files.create_private_dir(&data).map_err(failed("create the replicas' directory in"))?;
         sync_parent_dir(files, &data).map_err(failed("sync"))?;
@@ -222,6 +232,7 @@ impl Store {
             clock: env.clock.clone(),
             clock_jumps: JumpDetector::new(env.clock.now_ms()),
             open_replicas: Mutex::default(),
+            dead_data: Mutex::default(),
             log_size: Arc::default(),
             memory: env.memory.clone(),
             slow_nodes: Mutex::default(),
@@ -342,6 +353,7 @@ impl Store {
             _ => sync_parent_dir(self.disk.files(), &path),
         });
         removed.map_err(failed)?;
+        self.dead_data.lock().remove(&replica);
         let entries = LogKey::entry_ranges(replica);
         let tombstone_key = LogKey::Tombstone(replica).encode();
         let value = encode_record(&tombstone_key, &ReplicaTombstone {});
@@ -503,6 +515,10 @@ impl Store {
     /// Writes all queued operations and stops the log writer. Shut the groups down first.
     pub fn close(&self) {
         self.writer.close();
+    }
+
+    pub(crate) fn open_replica_count(&self) -> usize {
+        self.open_replicas.lock().len()
     }
 
     pub(crate) fn replica_path(&self, replica: ReplicaId) -> PathBuf {

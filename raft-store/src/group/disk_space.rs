@@ -11,20 +11,27 @@
 //! Dead data is estimated from the state machine's [live size](PerformanceHints::live_bytes). RocksDB's count
 //! of tombstones would not do: it misses overwritten values, and says nothing about the size of what was
 //! deleted.
+//!
+//! Once a compaction has run out of space, RocksDB cancels all others unless twice their *input* is free, and
+//! only reopening the database ends that. The replica therefore stops when the *output* would fit, and its
+//! owner reopens it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
+use std::io;
+use std::time::Duration;
 
 use bytes::Bytes;
 #[cfg(doc)]
 use flotilla_types::PerformanceHints;
-use flotilla_types::{MemberId, NodeId, StateMachine};
+use flotilla_types::{EngineError, MemberId, NodeId, StateMachine};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::Group;
 use crate::blocking::blocking;
-use crate::error::StoreError;
+use crate::error::{StoreError, engine_error_kind};
 use crate::space::DiskPressure;
 use crate::state::manual_compaction::SLICE_BYTES;
 
@@ -43,6 +50,11 @@ const SLICE_OUTPUT_BYTES_MAX: u64 = 3 * SLICE_BYTES;
 /// The lowest assumed ratio of stored to live bytes. With less, a few uncompressed writes would look like
 /// dead data in a database that compresses very well.
 const COMPRESSION_RATIO_MIN: f64 = 0.125;
+/// On a full disk, a node's replicas together may grow by the low watermark divided by this. The rest of it
+/// is enough for the compaction of a slice.
+const GROWTH_DIVISOR: u64 = 4;
+/// The shortest time between two stops of a replica whose compactions keep running out of space.
+const REOPEN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The other members whose disk is under pressure, as of their latest replies.
 #[derive(Default)]
@@ -59,30 +71,45 @@ impl PeerDisks {
 
 /// Estimates the dead data in a database from its size and its live size.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct DeadDataEstimator {
+pub(crate) struct DeadDataEstimator {
     /// The lowest ratio of stored to live bytes since the last compaction.
     ratio: f64,
     /// What the last compaction left beyond the live size. Another one would not remove it either.
     overhead_bytes: u64,
     /// The highest live size since the last compaction.
     live_bytes_max: u64,
+    /// The size of the database when a disk of the group was found full, while one is.
+    stored_when_full: Option<u64>,
+    /// When a failed compaction stopped the replica, unless one has succeeded since.
+    stopped_at: Option<Instant>,
 }
 
 impl DeadDataEstimator {
     pub fn new(live: u64) -> Self {
-        Self { ratio: 1.0, overhead_bytes: 0, live_bytes_max: live }
+        Self { ratio: 1.0, overhead_bytes: 0, live_bytes_max: live, stored_when_full: None, stopped_at: None }
     }
 
-    /// Returns whether enough has been deleted for a compaction on a full disk.
-    fn has_shrunk(&self, live: u64) -> bool {
+    /// Returns how much more must be deleted for a compaction on a full disk.
+    fn bytes_to_shrink(&self, live: u64) -> u64 {
         let shrunk = self.live_bytes_max.saturating_sub(live);
-        shrunk >= URGENT_BYTES_MIN.max(self.live_bytes_max / URGENT_FRACTION_DIVISOR)
+        URGENT_BYTES_MIN.max(self.live_bytes_max / URGENT_FRACTION_DIVISOR).saturating_sub(shrunk)
     }
 
-    fn after_compaction(stored: u64, live: u64) -> Self {
-        let mut estimator = Self::new(live);
-        estimator.overhead_bytes = estimator.dead_bytes(stored, live);
-        estimator
+    fn has_shrunk(&self, live: u64) -> bool {
+        self.bytes_to_shrink(live) == 0
+    }
+
+    /// Records a compaction that began at the live size `live_before`, and during which `written` bytes were
+    /// appended to the log. It may have kept whatever was deleted or overwritten meanwhile.
+    fn on_compacted(&mut self, stored: u64, live: u64, live_before: u64, written: u64) {
+        self.live_bytes_max = live_before;
+        if !self.has_shrunk(live) {
+            self.ratio = 1.0;
+        }
+        self.overhead_bytes = 0;
+        let changed = live_before.saturating_sub(live).saturating_add(written);
+        self.overhead_bytes = self.dead_bytes(stored, live).saturating_sub(changed);
+        self.stopped_at = None;
     }
 
     fn dead_bytes(&mut self, stored: u64, live: u64) -> u64 {
@@ -90,7 +117,15 @@ impl DeadDataEstimator {
         if live > 0 {
             self.ratio = self.ratio.min(stored as f64 / live as f64).max(COMPRESSION_RATIO_MIN);
         }
-        stored.saturating_sub((live as f64 * self.ratio) as u64).saturating_sub(self.overhead_bytes)
+        let excess = stored.saturating_sub((live as f64 * self.ratio) as u64);
+        // A reader may have kept files beyond the end of the compaction.
+        self.overhead_bytes = self.overhead_bytes.min(excess);
+        excess - self.overhead_bytes
+    }
+
+    /// Returns by how much the database has grown since the first call on a full disk.
+    fn growth_bytes(&mut self, stored: u64) -> u64 {
+        stored.saturating_sub(*self.stored_when_full.get_or_insert(stored))
     }
 }
 
@@ -113,6 +148,33 @@ impl<M: StateMachine> Group<M> {
         short.find_map(|(member, _)| Some(members.voters.get(member).or(members.learners.get(member))?.node))
     }
 
+    /// Returns whether this replica has grown by less than its allowance since a disk of the group became
+    /// full. Call it only while one is. May block on the disk.
+    pub fn may_grow_on_full_disk(&self) -> bool {
+        let (stored, _) = self.stored_and_dead_bytes();
+        let growth = self.inner.dead_data.lock().growth_bytes(stored);
+        growth < self.growth_bytes_max()
+    }
+
+    fn growth_bytes_max(&self) -> u64 {
+        let watermark = self.store().space().report().map_or(u64::MAX, |report| report.free_bytes_min);
+        watermark / GROWTH_DIVISOR / self.store().open_replica_count().max(1) as u64
+    }
+
+    /// Estimates how much more of the stored data must be deleted before a full disk gets any of it back:
+    /// enough to be worth a compaction, and for the rest to fit while that runs. May block on the disk.
+    pub fn bytes_to_delete(&self) -> u64 {
+        let (stored, dead) = self.stored_and_dead_bytes();
+        let live = self.machine().live_bytes();
+        let report = self.store().space().report().unwrap_or_default();
+        let available = report.free_bytes + report.ballast_bytes;
+        let excess = match slice_needs_bytes(stored - dead) > available {
+            true => (stored - dead).saturating_sub(available / 9 * 8),
+            false => 0,
+        };
+        excess.max(self.inner.dead_data.lock().bytes_to_shrink(live).min(live))
+    }
+
     /// Gives back the space of dead data, if there is enough of it. Call it every few seconds, and not
     /// concurrently with itself or [`Group::compact`].
     ///
@@ -126,25 +188,47 @@ impl<M: StateMachine> Group<M> {
         let (stored, dead) = self.stored_and_dead_bytes();
         let is_busy =
             self.inner.log.take_recent_bytes() > QUIET_BYTES_MAX || self.machine().is_bulk_loading();
-        if is_busy && pressure == DiskPressure::None {
+        let has_grown = self.has_dead_growth(stored, dead);
+        if is_busy && pressure == DiskPressure::None && !has_grown {
             return Ok(false);
         }
+        self.purge_if_disk_is_full().await;
         let is_full = pressure == DiskPressure::Full;
         let bytes_min = if is_full { URGENT_BYTES_MIN } else { WORTHWHILE_BYTES_MIN };
         let live = self.machine().live_bytes();
-        let is_urgent = is_full && self.inner.dead_data.lock().has_shrunk(live);
-        // About what a snapshot has to flush. A flush that fails stops the replica.
-        let unflushed = self.inner.log.appended_bytes();
+        let is_urgent = has_grown || (is_full && self.inner.dead_data.lock().has_shrunk(live));
         if is_urgent || dead >= WORTHWHILE_BYTES_MIN.max(stored / DEAD_FRACTION_DIVISOR) {
             self.compact().await?;
-        } else if !self.store().space().can_write(unflushed) {
+        } else if !self.store().space().can_write(self.flush_bytes()) {
             // Without dead data, too little is gained to spend the ballast on it.
-        } else if !is_busy && unflushed >= bytes_min {
+        } else if (is_full || !is_busy) && self.inner.log.appended_bytes() >= bytes_min {
             self.run_until_stopped(|group| async move { group.snapshot_now().await }).await?;
         } else if blocking(|| self.pinned_bytes()) >= bytes_min {
             self.run_until_stopped(|group| async move { group.rebuild_snapshot() }).await?;
         }
         Ok(true)
+    }
+
+    /// Drops the suffix of the log that is kept in case a follower lags. In many groups, it takes much space.
+    pub(super) async fn purge_if_disk_is_full(&self) {
+        if self.store().space().pressure() == DiskPressure::Full {
+            self.log_compactor().purge_without_suffix().await;
+        }
+    }
+
+    /// Returns whether a disk of the group is full, and dead data takes half of the allowance for growth.
+    fn has_dead_growth(&self, stored: u64, dead: u64) -> bool {
+        if self.node_under_disk_pressure(DiskPressure::Full).is_none() {
+            self.inner.dead_data.lock().stored_when_full = None;
+            return false;
+        }
+        let growth = self.inner.dead_data.lock().growth_bytes(stored);
+        growth.min(dead) > self.growth_bytes_max() / 2
+    }
+
+    /// Returns about what a snapshot has to flush. A flush that fails stops the replica.
+    fn flush_bytes(&self) -> u64 {
+        self.inner.log.appended_bytes().min(self.machine().live_bytes().saturating_add(WORTHWHILE_BYTES_MIN))
     }
 
     /// Purges this replica's log and compacts all of its data. The purged entries keep their space until
@@ -153,13 +237,16 @@ impl<M: StateMachine> Group<M> {
     /// # Errors
     /// - [`StoreError::NoSpace`] if the disk has no space for the output of a compaction.
     /// - [`StoreError::Stopped`] if the replica stops.
-    /// - [`StoreError::Io`] or [`StoreError::Corrupt`] if the compaction or a snapshot fails.
+    /// - [`StoreError::Io`] or [`StoreError::Corrupt`] if the compaction or a snapshot fails. If the
+    ///   database has run out of space earlier, the replica stops too, and can be compacted once reopened.
     pub async fn compact(&self) -> Result<(), StoreError> {
         self.run_until_stopped(|group| async move { group.compact_slices().await }).await
     }
 
     async fn compact_slices(&self) -> Result<(), StoreError> {
-        let needed_bytes = self.inner.log.appended_bytes();
+        let live_before = self.machine().live_bytes();
+        self.inner.log.take_recent_bytes();
+        let needed_bytes = self.flush_bytes();
         if !self.store().space().can_write_with_ballast(needed_bytes) {
             return Err(StoreError::NoSpace { replica: self.id(), needed_bytes });
         }
@@ -167,8 +254,7 @@ impl<M: StateMachine> Group<M> {
         let mut next = Some(Bytes::new());
         while let Some(start) = next {
             let (stored, dead) = self.stored_and_dead_bytes();
-            let output_bytes = (stored - dead).min(SLICE_OUTPUT_BYTES_MAX);
-            let needed_bytes = output_bytes + output_bytes / 8;
+            let needed_bytes = slice_needs_bytes(stored - dead);
             if !self.store().space().can_write_with_ballast(needed_bytes) {
                 // The snapshot may be all that keeps the files of an earlier compaction.
                 if blocking(|| self.pinned_bytes()) > 0 {
@@ -180,14 +266,27 @@ impl<M: StateMachine> Group<M> {
             let compacted = db.engine.compact_slice(start);
             // Holding the database would keep the installation of a snapshot from deleting it.
             drop(db);
-            let failed = |error| StoreError::from_engine(format!("replica {}", self.id()), error);
-            next = compacted.await.map_err(failed)?;
+            next = compacted.await.map_err(|error| self.on_compaction_failed(error, needed_bytes))?;
             self.rebuild_snapshot()?;
         }
         let (stored, _) = self.stored_and_dead_bytes();
         let live = self.machine().live_bytes();
-        *self.inner.dead_data.lock() = DeadDataEstimator::after_compaction(stored, live);
+        let written = self.inner.log.take_recent_bytes();
+        self.inner.dead_data.lock().on_compacted(stored, live, live_before, written);
         Ok(())
+    }
+
+    /// Stops the replica if the compaction has failed for lack of space although `needed_bytes` are free.
+    fn on_compaction_failed(&self, error: EngineError, needed_bytes: u64) -> StoreError {
+        let stopped_at = self.inner.dead_data.lock().stopped_at;
+        if engine_error_kind(&error) == io::ErrorKind::StorageFull
+            && stopped_at.is_none_or(|at| at.elapsed() >= REOPEN_INTERVAL)
+            && self.store().space().refresh().is_some_and(|report| report.free_bytes >= needed_bytes)
+        {
+            self.inner.dead_data.lock().stopped_at = Some(Instant::now());
+            self.inner.replica.fail(&error);
+        }
+        StoreError::from_engine(format!("replica {}", self.id()), error)
     }
 
     fn stored_and_dead_bytes(&self) -> (u64, u64) {
@@ -240,6 +339,12 @@ impl<M: StateMachine> Group<M> {
     }
 }
 
+/// Returns the free space that the compaction of one slice needs, if the database keeps `kept_bytes`.
+fn slice_needs_bytes(kept_bytes: u64) -> u64 {
+    let output_bytes = kept_bytes.min(SLICE_OUTPUT_BYTES_MAX);
+    output_bytes + output_bytes / 8
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -261,7 +366,19 @@ mod tests {
     #[test]
     fn what_a_compaction_left_does_not_cause_another() {
         assert_eq!(DeadDataEstimator::new(0).dead_bytes(900, 100), 800);
-        let mut estimator = DeadDataEstimator::after_compaction(900, 100);
+        let mut estimator = DeadDataEstimator::new(0);
+        estimator.on_compacted(900, 100, 100, 0);
         assert_eq!([estimator.dead_bytes(900, 100), estimator.dead_bytes(900, 0)], [0, 100]);
+    }
+
+    #[test]
+    fn what_was_deleted_or_overwritten_during_a_compaction_causes_another() {
+        for (stored, live, written, dead) in [(200, 0, 0, 200), (50, 100, 0, 25), (230, 200, 30, 30)] {
+            let mut estimator = DeadDataEstimator::new(0);
+            estimator.dead_bytes((stored - written) << 20, 200 << 20);
+            estimator.on_compacted(stored << 20, live << 20, 200 << 20, written << 20);
+            assert_eq!(estimator.dead_bytes(stored << 20, live << 20) >> 20, dead);
+            assert_eq!(estimator.has_shrunk(live << 20), live < 200);
+        }
     }
 }

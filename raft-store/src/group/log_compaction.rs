@@ -183,6 +183,14 @@ impl LogCompactor {
         }
     }
 
+    /// Purges all entries that the latest snapshot covers, unless a member is known to need some of them.
+    pub async fn purge_without_suffix(mut self) {
+        if self.lagging_members(self.snapshot_next_index().saturating_sub(1)).is_empty() {
+            self.limits.keep_entries = 0;
+            self.purge().await;
+        }
+    }
+
     /// Returns the index below `upto` at which the purge must stop for lagging members, or `None` if it may
     /// proceed to `upto`. Abandons the slowest member if the log has outgrown its limit.
     fn keep_after(&self, upto: u64) -> Option<u64> {

@@ -125,7 +125,7 @@ pub(crate) struct GroupInner<M: StateMachine> {
     claim: Mutex<Option<ReplicaClaim>>,
     /// The last known size of the data database, which a stalled replica does not ask for.
     data_bytes: Mutex<u64>,
-    dead_data: Mutex<disk_space::DeadDataEstimator>,
+    dead_data: Arc<Mutex<disk_space::DeadDataEstimator>>,
 }
 
 /// A point-in-time status report of one replica.
@@ -463,20 +463,17 @@ impl<M: StateMachine> Group<M> {
     /// # Errors
     /// [`StoreError::Stopped`] if the replica has stopped.
     pub async fn snapshot_now(&self) -> Result<(), StoreError> {
-        let compactor = LogCompactor {
-            raft: self.raft().clone(),
-            log: self.inner.log.clone(),
-            replica: self.inner.replica.clone(),
-            limits: self.inner.limits.clone(),
-            peers: self.inner.peers.clone(),
-        };
+        let compactor = self.log_compactor();
         // Use the replica's applied index: openraft's metrics may lag behind responses already returned.
         let has_new_entries =
             compactor.has_applied_since_snapshot(self.inner.replica.applied_next.borrow().checked_sub(1));
         let purge =
             if has_new_entries { compactor.snapshot_and_purge().await } else { compactor.purge().await };
         match purge {
-            PurgeOutcome::Done => Ok(()),
+            PurgeOutcome::Done => {
+                self.purge_if_disk_is_full().await;
+                Ok(())
+            }
             PurgeOutcome::Deferred => {
                 self.inner.peers.snapshot_progress.purge_deferred.notify_one();
                 Ok(())
@@ -484,6 +481,16 @@ impl<M: StateMachine> Group<M> {
             PurgeOutcome::Stopped => {
                 Err(StoreError::Stopped { replica: self.id(), reason: self.stop_reason() })
             }
+        }
+    }
+
+    fn log_compactor(&self) -> LogCompactor {
+        LogCompactor {
+            raft: self.raft().clone(),
+            log: self.inner.log.clone(),
+            replica: self.inner.replica.clone(),
+            limits: self.inner.limits.clone(),
+            peers: self.inner.peers.clone(),
         }
     }
 

@@ -115,11 +115,13 @@ impl<M: StateMachine> Group<M> {
         });
         spawn_peer_tasks(&handler, env, &spawner);
         store.progress.register(&handler);
+        let estimator = Arc::new(Mutex::new(DeadDataEstimator::new(replica.machine().live_bytes())));
+        let dead_data = store.dead_data.lock().entry(id).or_insert(estimator).clone();
         let store = store.clone();
         let claim = Mutex::new(Some(claim));
         let inner = GroupInner {
             data_bytes: Mutex::default(),
-            dead_data: Mutex::new(DeadDataEstimator::new(replica.machine().live_bytes())),
+            dead_data,
             raft,
             replica,
             log,

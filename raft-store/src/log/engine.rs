@@ -28,8 +28,22 @@ pub trait LogEngine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the write or the fsync fails. The batch may or may not be durable then, and the caller must
-    /// not write to the engine again.
+    /// not write to the engine again, except after [`LogEngine::reopen`].
     fn write(&self, batch: WriteBatch) -> io::Result<()>;
+
+    /// Returns whether the engine implements [`LogEngine::reopen`].
+    fn can_reopen(&self) -> bool {
+        false
+    }
+
+    /// Recovers from the files as a restart would, after a write has failed with
+    /// [`io::ErrorKind::StorageFull`]. Blocks on the disk.
+    ///
+    /// # Errors
+    /// After `StorageFull`, the engine can be read, and the call may be repeated. Other errors are final.
+    fn reopen(&self) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Returns the state of the database, for the metrics. May block on the disk.
     fn stats(&self) -> crate::DatabaseStats {

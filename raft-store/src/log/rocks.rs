@@ -2,13 +2,13 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use flotilla_types::{WriteBatch, WriteOp};
-use parking_lot::Mutex;
+use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use rocksdb::{
     BlockBasedOptions, DB, DBCompressionType, DBRecoveryMode, Direction, IteratorMode, Options, ReadOptions,
     WriteOptions,
@@ -16,6 +16,7 @@ use rocksdb::{
 
 use super::engine::{LogEngine, ScanVisitor};
 use super::keys::LogKey;
+use super::record::{BatchSequence, decode_record};
 use super::removal::RemovalCheck;
 use super::sideload::{Fsync, SideloadDir, SideloadedSsts, is_sst_key};
 use super::wal_corruption;
@@ -59,12 +60,21 @@ const BLOCK_BYTES: usize = 32 * 1024;
 const COMPACTION_DIR_BYTES_MIN: u64 = 8 * 1024 * 1024;
 /// The most that a requested flush is assumed to write. It follows a purge, which leaves few entries.
 const PURGED_FLUSH_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// The number of the oldest WAL file that recovery needs.
+const OLDEST_WAL_PROPERTY: &str = "rocksdb.min-log-number-to-keep";
+/// The number of flushes and compactions that have failed since the database was opened.
+const ERRORS_PROPERTY: &str = "rocksdb.background-errors";
 
 /// A node's log database.
 pub(crate) struct RocksLog {
     /// Declared before `db` so that it is dropped while the database's file lock is still held.
     ssts: SideloadedSsts,
-    db: DB,
+    /// `None` if reopening has failed for good.
+    db: RwLock<Option<DB>>,
+    /// Whether reopening has failed for lack of space, which leaves `db` open for reads.
+    is_read_only: AtomicBool,
+    dir: PathBuf,
+    options: Options,
     removal: Mutex<RemovalCheck>,
     fsync: Fsync,
     /// Held during a write, which may switch to a recycled WAL file.
@@ -108,25 +118,71 @@ impl RocksLog {
         let removal = Mutex::new(RemovalCheck::new(dir)?);
         let writing = Mutex::default();
         let has_purged = AtomicBool::new(true);
-        Ok(Self { ssts, db, removal, fsync, writing, has_purged, counters, _open_files: open_files })
+        options.create_if_missing(false);
+        Ok(Self {
+            ssts,
+            db: RwLock::new(Some(db)),
+            is_read_only: AtomicBool::new(false),
+            dir: dir.to_owned(),
+            options,
+            removal,
+            fsync,
+            writing,
+            has_purged,
+            counters,
+            _open_files: open_files,
+        })
     }
 
-    fn property(&self, name: &str) -> u64 {
-        self.db.property_int_value(name).ok().flatten().unwrap_or(0)
+    /// Returns the database, which is not reopened while the guard lives. The visitor of a scan may call it.
+    fn db(&self) -> io::Result<MappedRwLockReadGuard<'_, DB>> {
+        RwLockReadGuard::try_map(self.db.read_recursive(), Option::as_ref).map_err(|_| closed())
     }
 
-    /// Empties the flushed WAL files that RocksDB keeps for recycling. It has no way to drop them, and
-    /// expects them to exist, but it never reads them.
-    fn truncate_recycled_wals(&self) -> io::Result<()> {
-        let oldest_needed = self.property("rocksdb.min-log-number-to-keep");
-        for entry in OsFileSystem.list(self.db.path())? {
-            let path = self.db.path().join(entry.name);
-            if entry.bytes == 0 || wal_corruption::wal_number(&path).is_none_or(|wal| wal >= oldest_needed) {
-                continue;
-            }
+    fn writable_db(&self) -> io::Result<MappedRwLockReadGuard<'_, DB>> {
+        let db = self.db()?;
+        if self.is_read_only.load(Ordering::Relaxed) {
+            Err(io::ErrorKind::StorageFull.into())
+        } else {
+            Ok(db)
+        }
+    }
+
+    fn flush_and_compact(&self, can_write: &dyn Fn(u64) -> bool) -> io::Result<()> {
+        let mut db = self.writable_db()?;
+        self.truncate_recycled_wals(&db)?;
+        // A flush that fails makes all writes wait until the log is reopened.
+        if !can_write(property(&db, "rocksdb.cur-size-all-mem-tables").min(PURGED_FLUSH_BYTES_MAX)) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        db.flush().map_err(rocks_error_to_io)?;
+        // Once it has run out of space, RocksDB cancels compactions unless twice their input is free.
+        if property(&db, ERRORS_PROPERTY) > 0 {
+            drop(db);
+            self.reopen()?;
+            db = self.writable_db()?;
+        }
+        self.truncate_recycled_wals(&db)?;
+        db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &crate::rocks::full_compaction_options());
+        Ok(())
+    }
+
+    /// Returns the WAL files before `oldest_needed` that take space. RocksDB keeps them for recycling.
+    fn recycled_wals(&self, oldest_needed: u64) -> io::Result<Vec<PathBuf>> {
+        let entries = OsFileSystem.list(&self.dir)?.into_iter().filter(|entry| entry.bytes > 0);
+        let paths = entries.map(|entry| self.dir.join(entry.name));
+        Ok(paths
+            .filter(|path| wal_corruption::wal_number(path).is_some_and(|wal| wal < oldest_needed))
+            .collect())
+    }
+
+    /// Empties the recycled WAL files. An open database has no way to drop them, and expects them to exist,
+    /// but it never reads them.
+    fn truncate_recycled_wals(&self, db: &DB) -> io::Result<()> {
+        for path in self.recycled_wals(property(db, OLDEST_WAL_PROPERTY))? {
             // Recycling renames the file. Only a write, a flush, or the recovery from an error does that.
             let _writing = self.writing.lock();
-            if self.property("rocksdb.background-errors") > 0 {
+            if property(db, ERRORS_PROPERTY) > 0 {
                 break;
             }
             match OsFileSystem.open(&path, OpenMode::Update) {
@@ -136,6 +192,21 @@ impl RocksLog {
         }
         Ok(())
     }
+}
+
+fn closed() -> io::Error {
+    io::Error::other("the Raft log could not be reopened")
+}
+
+fn property(db: &DB, name: &str) -> u64 {
+    db.property_int_value(name).ok().flatten().unwrap_or(0)
+}
+
+/// Returns the sequence number of the last batch in `db`.
+fn last_batch(db: &DB) -> io::Result<u64> {
+    let key = LogKey::BatchSequence.encode();
+    let Some(stored) = db.get(&key).map_err(rocks_error_to_io)? else { return Ok(0) };
+    Ok(decode_record::<BatchSequence>(&key, &stored.into())?.number)
 }
 
 /// Returns a random memtable size within a quarter of `mean`. The replicas of a group write the same entries,
@@ -179,7 +250,7 @@ impl LogEngine for RocksLog {
             if is_sst_key(key) {
                 return self.ssts.get(key);
             }
-            Ok(self.db.get(key).map_err(rocks_error_to_io)?.map(Bytes::from))
+            Ok(self.db()?.get(key).map_err(rocks_error_to_io)?.map(Bytes::from))
         };
         blocking(|| self.counters.reads.tracker().run(read))
     }
@@ -187,9 +258,10 @@ impl LogEngine for RocksLog {
     fn scan(&self, start: &[u8], end: &[u8], visit: ScanVisitor<'_>) -> io::Result<()> {
         let mut bounds = ReadOptions::default();
         bounds.set_iterate_upper_bound(end);
-        let seek = || self.db.iterator_opt(IteratorMode::From(start, Direction::Forward), bounds);
         // The log has no block cache, so even the shortest scan may wait for the disk.
         blocking(|| {
+            let db = self.db()?;
+            let seek = || db.iterator_opt(IteratorMode::From(start, Direction::Forward), bounds);
             for pair in self.counters.reads.iterate(seek) {
                 let (key, value) = pair.map_err(rocks_error_to_io)?;
                 if !visit(&key, &value)? {
@@ -205,8 +277,9 @@ impl LogEngine for RocksLog {
         let obsolete = self.ssts.write_from_batch(&mut batch)?;
         let mut options = WriteOptions::default();
         options.set_sync(self.fsync == Fsync::Always);
+        let db = self.writable_db()?;
         let writing = self.writing.lock();
-        let written = self.counters.count_write(|| self.db.write_opt(to_rocks_batch(&batch), &options));
+        let written = self.counters.count_write(|| db.write_opt(to_rocks_batch(&batch), &options));
         written.map_err(rocks_error_to_io)?;
         drop(writing);
         self.has_purged.fetch_or(purges, Ordering::Relaxed);
@@ -215,25 +288,47 @@ impl LogEngine for RocksLog {
         Ok(())
     }
 
+    fn can_reopen(&self) -> bool {
+        true
+    }
+
+    fn reopen(&self) -> io::Result<()> {
+        let mut db = self.db.write();
+        self.removal.lock().check()?;
+        let old = db.take().ok_or_else(closed)?;
+        let written = last_batch(&old)?;
+        let oldest_needed = property(&old, OLDEST_WAL_PROPERTY);
+        drop(old);
+        self.recycled_wals(oldest_needed)?.iter().try_for_each(std::fs::remove_file)?;
+        let (new, reopened) = match DB::open(&self.options, &self.dir).map_err(rocks_error_to_io) {
+            Ok(new) => (new, Ok(())),
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                let read_only = DB::open_for_read_only(&self.options, &self.dir, false);
+                (read_only.map_err(io::Error::other)?, Err(error))
+            }
+            Err(error) => return Err(error),
+        };
+        let recovered = last_batch(&new)?;
+        if recovered < written {
+            let message = format!("batch {written} was written but recovery ended at batch {recovered}");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+        }
+        self.is_read_only.store(reopened.is_err(), Ordering::Relaxed);
+        self.has_purged.store(true, Ordering::Relaxed);
+        *db = Some(new);
+        reopened
+    }
+
     fn stats(&self) -> crate::DatabaseStats {
-        crate::rocks::database_stats(&self.db)
+        self.db().map(|db| crate::rocks::database_stats(&db)).unwrap_or_default()
     }
 
     fn compact(&self, force: bool, can_write: &dyn Fn(u64) -> bool) -> io::Result<()> {
         let has_purged = self.has_purged.swap(false, Ordering::Relaxed);
-        if !force && (!has_purged || OsFileSystem.tree_bytes(self.db.path()) < COMPACTION_DIR_BYTES_MIN) {
+        if !force && (!has_purged || OsFileSystem.tree_bytes(&self.dir) < COMPACTION_DIR_BYTES_MIN) {
             return Ok(());
         }
-        self.truncate_recycled_wals()?;
-        // A flush that fails makes all later writes fail.
-        if !can_write(self.property("rocksdb.cur-size-all-mem-tables").min(PURGED_FLUSH_BYTES_MAX)) {
-            self.has_purged.store(true, Ordering::Relaxed);
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        self.db.flush().map_err(rocks_error_to_io)?;
-        self.truncate_recycled_wals()?;
-        self.db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &crate::rocks::full_compaction_options());
-        Ok(())
+        self.flush_and_compact(can_write).inspect_err(|_| self.has_purged.store(true, Ordering::Relaxed))
     }
 }
 

@@ -8,6 +8,8 @@
 //! - A failed write poisons the writer. Every later operation fails with the same error, which stops every
 //!   replica. Retrying would be unsafe: a failed fsync may have dropped the dirty pages, so a later
 //!   successful one proves nothing.
+//! - The exception is a lack of space. The writer waits for space, recovers the log from its files as a
+//!   restart would, and writes the whole batch again. To the replicas, that is a slow write.
 //! - The queue relies on its producers for its bound. A follower has at most 64 append requests from its
 //!   leader in flight. A leader can commit through followers that are faster than its own disk, so it refuses
 //!   proposals while the queue is [full](LogWriter::is_full).
@@ -21,6 +23,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use flotilla_env::Environment;
 use flotilla_types::mutants::{self, Mutant};
@@ -37,9 +40,16 @@ use super::sync_marker::SyncMarker;
 use crate::disk::Disk;
 use crate::metrics::StoreMetrics;
 use crate::raft_types::C;
+use crate::space::DiskSpace;
 
 /// The duration from which a write of the log is logged as slow. It is above the default election timeout.
-const SLOW_FSYNC: std::time::Duration = std::time::Duration::from_secs(1);
+const SLOW_FSYNC: Duration = Duration::from_secs(1);
+/// The time between two attempts to reopen a log that has run out of space.
+const REOPEN_INTERVAL: Duration = Duration::from_millis(250);
+/// The attempts before the ballast is released. A program that is still filling the disk would take it.
+const REOPENS_WITHOUT_BALLAST: u64 = 8;
+/// With less free space, reopening is not attempted.
+const REOPEN_BYTES_MIN: u64 = 1024 * 1024;
 /// A batch takes no more operations once it has reached this size.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Leaders refuse new proposals while the queue holds more than this, unless the node sets a lower limit.
@@ -134,6 +144,7 @@ struct OpQueue {
 /// The state needed to write batches.
 struct BatchWriter {
     engine: Arc<dyn LogEngine>,
+    space: Arc<DiskSpace>,
     marker: Option<SyncMarker>,
     /// The sequence number of the last batch written.
     sequence: u64,
@@ -156,11 +167,13 @@ impl LogWriter {
         sequence: u64,
         mode: LogWriterMode,
         disk: &Arc<dyn Disk>,
+        space: Arc<DiskSpace>,
         env: &Environment,
     ) -> io::Result<Self> {
         let metrics = Arc::<StoreMetrics>::default();
         let batch_writer = Mutex::new(BatchWriter {
             engine,
+            space,
             marker,
             sequence,
             poison: None,
@@ -357,7 +370,8 @@ impl WriterTask {
                 (false, _) => {
                     let started = tokio::time::Instant::now();
                     disk.io_delay().await;
-                    shared.write(shared.take_batch(&mut shared.queue.lock()));
+                    let ops = shared.take_batch(&mut shared.queue.lock());
+                    shared.write(ops);
                     disk.io_delay().await;
                     shared.batch_writer.lock().metrics.recent_writes.amend_latest(started.elapsed());
                     shared.acknowledge();
@@ -409,7 +423,11 @@ impl WriterShared {
 
     fn write_batch(&self, batch_writer: &mut BatchWriter, ops: Vec<LogOp>) {
         self.write_steps.fetch_add(1, Ordering::Relaxed);
-        batch_writer.write(ops);
+        batch_writer.write(ops, &|| {
+            // Waiting for space is not a stall of the disk.
+            self.write_steps.fetch_add(2, Ordering::Relaxed);
+            !self.queue.lock().closed
+        });
         self.write_steps.fetch_add(1, Ordering::Relaxed);
         let Some((_, reason)) = &batch_writer.poison else { return };
         self.poisoned.send_if_modified(|current| {
@@ -442,14 +460,15 @@ impl WriterShared {
 }
 
 impl BatchWriter {
-    fn write(&mut self, mut ops: Vec<LogOp>) {
+    /// Without space, it waits for as long as `may_wait` returns true.
+    fn write(&mut self, mut ops: Vec<LogOp>, may_wait: &dyn Fn() -> bool) {
         let bytes = ops.iter().map(LogOp::bytes).sum::<usize>();
         self.metrics.log_written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let writes = ops.iter_mut().flat_map(|op| std::mem::take(&mut op.writes)).collect::<Vec<_>>();
         let result = match &self.poison {
             Some(poison) => Err(poison.clone()),
             None if writes.is_empty() => Ok(()),
-            None => self.write_synced(writes).map_err(|error| (error.kind(), error.to_string())),
+            None => self.write_or_wait(writes, may_wait).map_err(|error| (error.kind(), error.to_string())),
         };
         let result = if mutants::is_injected(Mutant::FsyncErrorSwallowed) { Ok(()) } else { result };
         if let Err(poison) = &result
@@ -465,16 +484,39 @@ impl BatchWriter {
         self.unacknowledged.extend(ops.into_iter().map(|op| (op, result.clone())));
     }
 
-    fn write_synced(&mut self, writes: Vec<WriteOp>) -> io::Result<()> {
-        let sequence = self.sequence + 1;
+    fn write_or_wait(&mut self, writes: Vec<WriteOp>, may_wait: &dyn Fn() -> bool) -> io::Result<()> {
+        self.sequence += 1;
         let mut batch = WriteBatch { ops: writes };
         let key = LogKey::BatchSequence.encode();
-        let value = encode_record(&key, &BatchSequence { number: sequence });
+        let value = encode_record(&key, &BatchSequence { number: self.sequence });
         batch.put(key, value);
+        let mut written = self.write_synced(batch.clone());
+        let mut attempts = 0;
+        while let Err(error) = &written
+            && error.kind() == io::ErrorKind::StorageFull
+            && self.engine.can_reopen()
+            && may_wait()
+        {
+            if attempts == 0 {
+                tracing::warn!(%error, "the Raft log is waiting for disk space; free some");
+            }
+            attempts += 1;
+            std::thread::sleep(REOPEN_INTERVAL);
+            if attempts > REOPENS_WITHOUT_BALLAST {
+                self.space.release_ballast_for_recovery();
+            }
+            self.space.refresh();
+            if self.space.can_write(REOPEN_BYTES_MIN) {
+                written = self.engine.reopen().and_then(|()| self.write_synced(batch.clone()));
+            }
+        }
+        written
+    }
+
+    fn write_synced(&self, batch: WriteBatch) -> io::Result<()> {
         let (written, elapsed) = self.metrics.time_log_write(|| {
             self.engine.write(batch)?;
-            self.sequence = sequence;
-            self.marker.as_ref().map_or(Ok(()), |marker| marker.write(sequence))
+            self.marker.as_ref().map_or(Ok(()), |marker| marker.write(self.sequence))
         });
         if elapsed >= SLOW_FSYNC {
             let seconds = elapsed.as_secs_f64();

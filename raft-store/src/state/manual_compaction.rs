@@ -13,6 +13,7 @@
 //! whose deletion is durable.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -27,7 +28,7 @@ use rustix::process::{Resource, getrlimit};
 use tokio::sync::oneshot;
 
 use super::shared_resources::SharedResources;
-use crate::rocks::full_compaction_options;
+use crate::rocks::{full_compaction_options, rocks_error_context};
 
 /// A slice covers about this much of the last level.
 pub(crate) const SLICE_BYTES: u64 = 256 * 1024 * 1024;
@@ -258,9 +259,19 @@ impl ManualCompactor {
         self.db.compact_range_opt(Some(start), end.as_ref(), &full_compaction_options());
         // The call reports no errors. After an earlier one, RocksDB may also skip the compaction.
         let was_skipped = errors_before > 0 && !names_before.is_empty() && names() == names_before;
-        if errors() > errors_before || was_skipped || self.is_closing() {
-            let cause = format!("it failed or was cancelled; see {}/LOG", self.db.path().display());
-            return Err(EngineError::new("run a compaction", cause));
+        if self.is_closing() {
+            return Err(super::engine::closed_error());
+        }
+        if errors() > errors_before || was_skipped {
+            // Every error but a lack of space also makes writes fail, which report it.
+            let empty = rocksdb::WriteBatch::default();
+            self.db.write_without_wal(empty).map_err(rocks_error_context("run a compaction"))?;
+            let cause =
+                format!("No space left on device, now or earlier; see {}/LOG", self.db.path().display());
+            return Err(EngineError::new(
+                "run a compaction",
+                io::Error::new(io::ErrorKind::StorageFull, cause),
+            ));
         }
         // The end is inclusive.
         Ok(end.map(|end| [&end[..], &[0]].concat().into()))

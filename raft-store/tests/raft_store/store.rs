@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use flotilla_env::Environment;
 use flotilla_raft_store::test_machine::{APPEND, FAIL, PUT, Query, QueryResponse, TestKv, command};
@@ -379,15 +379,15 @@ async fn corruption_during_read_stops_replica() {
 async fn log_write_failure_stops_replicas_permanently() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let fails = Arc::new(AtomicBool::new(false));
-    let full = {
+    let failing = {
         let fails = fails.clone();
         move || match fails.load(Ordering::Relaxed) {
-            true => Err(io::Error::new(io::ErrorKind::StorageFull, "no space left (injected)")),
+            true => Err(io::Error::other("I/O error (injected)")),
             false => Ok(()),
         }
     };
     let mut options = StoreOptions::new(dir.path(), CLUSTER, NodeId(1));
-    options.disk = Arc::new(HookedDisk::new(full));
+    options.disk = Arc::new(HookedDisk::new(failing));
     let env = Environment::real();
     let store = Store::open(options, &env).expect("store");
     let group = Group::<TestKv>::open(GroupOptions::new(replica(1), ()), &store, &env).await.expect("group");
@@ -402,15 +402,42 @@ async fn log_write_failure_stops_replicas_permanently() {
     // The node watches the store for this failure, because an idle replica would never notice it.
     let reason =
         tokio::time::timeout(TEST_TIMEOUT, store.poisoned()).await.expect("the store reports the failure");
-    assert!(reason.contains("no space left"), "{reason}");
+    assert!(reason.contains("I/O error (injected)"), "{reason}");
     let reason = group.stopped().await;
-    assert!(reason.contains("no space left"), "{reason}");
+    assert!(reason.contains("I/O error (injected)"), "{reason}");
     assert_eq!(group.propose(command(APPEND, "a", "3")).await, Err(ProposeError::Stopped));
     group.shutdown().await;
     drop(group);
     let error =
         Group::<TestKv>::open(GroupOptions::new(replica(2), ()), &store, &env).await.expect_err("poisoned");
     assert!(error.to_string().contains("open replica"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn log_write_without_space_is_repeated_until_it_is_durable() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let failures = Arc::new(AtomicU64::new(0));
+    let full = {
+        let failures = failures.clone();
+        move || match failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+        {
+            Ok(_) => Err(io::ErrorKind::StorageFull.into()),
+            Err(_) => Ok(()),
+        }
+    };
+    let disk = Arc::new(HookedDisk::new(full));
+    let options = StoreOptions { disk, ..StoreOptions::new(dir.path(), CLUSTER, NodeId(1)) };
+    let limits = GroupLimits::default();
+    start_single_node(dir.path(), &limits).await.stop().await;
+    for expected in ["1", "11"] {
+        let node = Node::start_on(options.clone(), None, &limits).await;
+        eventually("the replica is the leader", || node.group.is_leader()).await;
+        failures.store(2, Ordering::Relaxed);
+        node.group.propose(command(APPEND, "a", "1")).await.expect("a write");
+        assert_eq!(failures.load(Ordering::Relaxed), 0);
+        assert_eq!(node.group.read(Query::Get("a")).await, Ok(QueryResponse::Value(Some(expected.into()))));
+        node.stop().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

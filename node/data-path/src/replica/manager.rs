@@ -18,7 +18,8 @@ use std::time::Duration;
 use flotilla_env::memory::Share;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, RecoveryPhase, Replica};
 use flotilla_raft_store::{
-    ForcedMembership, Group, GroupLimits, GroupOptions, Peer, RaftTimings, ReplicaId, StoreError,
+    DiskPressure, ForcedMembership, Group, GroupLimits, GroupOptions, Peer, RaftTimings, ReplicaId,
+    StoreError, is_out_of_space,
 };
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardkv::api::recovery::{Pause, RecoveryStep, StepKind};
@@ -41,6 +42,8 @@ use crate::shard_move::ShardKvExecutor;
 
 /// How often replicas that have stopped or failed to open are retried while the topology does not change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The same while the disk is short of space, which is the usual reason for a replica to stop.
+const SHORT_OF_SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Creates the task that runs beside a controller replica for as long as that replica is open.
 pub type ControllerTask = Box<dyn Fn(Group<ShardCtrler>) -> BoxFuture<'static, ()> + Send + Sync>;
@@ -101,7 +104,11 @@ impl ReplicaManager {
                     changed = plan_rx.changed() => changed,
                 }
             };
-            if matches!(timeout(RETRY_INTERVAL, changed).await, Ok(Err(_))) {
+            let interval = match self.context.store.space().pressure() {
+                DiskPressure::None => RETRY_INTERVAL,
+                DiskPressure::Low | DiskPressure::Full => SHORT_OF_SPACE_RETRY_INTERVAL,
+            };
+            if matches!(timeout(interval, changed).await, Ok(Err(_))) {
                 return;
             }
         }
@@ -117,6 +124,11 @@ impl ReplicaManager {
         self.context
             .store
             .update_addresses(nodes.map(|record| (NodeId(record.node), record.peer_address.clone())));
+        let lacks_space =
+            self.context.replicas.errors.borrow().values().any(|it| is_out_of_space(&it.reason));
+        if lacks_space {
+            self.context.store.space().release_ballast_for_recovery();
+        }
         for (replica, hosted) in self.context.replicas.all() {
             if hosted.has_stopped() && !hosted.is_corrupt() && !hosted.needs_upgrade() {
                 self.reopen(replica).await;

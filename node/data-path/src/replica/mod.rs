@@ -133,14 +133,17 @@ impl Replicas {
     }
 
     /// Resolves with one of the errors when at least one replica is open and all open replicas have stopped.
-    /// It does not while a replica has diverged, because the node must keep reporting that.
+    /// It does not while a replica has diverged, because the node must keep reporting that, or while one
+    /// lacks disk space, because it is reopened once there is some.
     pub async fn wait_all_stopped(&self) -> String {
         let mut errors = self.errors.subscribe();
         let are_all_stopped = |errors: &BTreeMap<GroupId, ReplicaError>| {
             let running = self.running.read();
             !running.is_empty()
                 && running.keys().all(|gid| errors.contains_key(gid))
-                && !errors.values().any(|error| error.diverged)
+                && !errors
+                    .values()
+                    .any(|error| error.diverged || flotilla_raft_store::is_out_of_space(&error.reason))
         };
         let reason =
             errors.wait_for(are_all_stopped).await.map(|errors| errors.values().next_back().cloned());

@@ -55,4 +55,12 @@ impl LogEngine for HookedLog {
         (self.before_write)()?;
         self.log.write(batch)
     }
+
+    fn can_reopen(&self) -> bool {
+        self.log.can_reopen()
+    }
+
+    fn reopen(&self) -> io::Result<()> {
+        self.log.reopen()
+    }
 }

@@ -372,7 +372,7 @@ impl FileSystem for DiskHandle {
         state.stats.limited_measurements += u64::from(state.faults.capacity_bytes.is_some());
         let unused = |size: u64| size.saturating_sub(state.used_bytes()).max(SIZED_FREE_BYTES_MIN);
         let free_bytes = state.free_bytes().min(state.size_bytes.map_or(u64::MAX, unused));
-        Ok(FileSystemSpace { total_bytes: REPORTED_TOTAL_BYTES, free_bytes })
+        Ok(FileSystemSpace { total_bytes: REPORTED_TOTAL_BYTES, free_bytes, ..FileSystemSpace::default() })
     }
 
     fn tree_bytes(&self, dir: &Path) -> u64 {
