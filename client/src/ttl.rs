@@ -15,7 +15,8 @@ impl Client {
     /// measured, and [`Client::read`] returns what remains of it.
     ///
     /// # Errors
-    /// The same as [`Client::put_with_ttl`].
+    /// The same as [`Client::put_with_ttl`]. The call rewrites the value, so a nearly full disk allows only a
+    /// limited amount of it.
     pub async fn expire(
         &self,
         key: impl Into<Bytes>,

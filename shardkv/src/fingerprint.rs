@@ -35,7 +35,8 @@ impl Hash {
     fn op(self, op: &Kind) -> Self {
         match op {
             Kind::Get(Get { key, any_type }) => self.number(if *any_type { 13 } else { 1 }).bytes(key),
-            Kind::Put(Put { key, value, ttl_ms, expires_at_ms, value_type, frees_space }) => {
+            // Only the leader's admission depends on `consumes`.
+            Kind::Put(Put { key, value, ttl_ms, expires_at_ms, value_type, frees_space, consumes: _ }) => {
                 let hash = self.number(2).bytes(key).bytes(value).number(*ttl_ms).expiry(*expires_at_ms);
                 let hash =
                     if *value_type == 0 { hash } else { hash.number(14).bytes(&value_type.to_le_bytes()) };

@@ -499,7 +499,12 @@ impl<'a> Execution<'a> {
             }
         }
         let random = &*self.executor.gateway().env().random;
-        let Some(txn) = self.overlay.to_txn(&watches, random) else { return Ok(true) };
+        let Some(mut txn) = self.overlay.to_txn(&watches, random) else { return Ok(true) };
+        if self.executor.gateway().topology().config.cluster_version
+            >= flotilla_types::cluster_version::SECOND
+        {
+            self.overlay.mark_consuming_puts(&mut txn);
+        }
         if self.has_turn || self.has_undeclared_writer() {
             self.overlay.record_hints(&txn, self.first.call.caller.account());
         }

@@ -67,6 +67,14 @@ impl ShardKv {
         self.refuse_unless_readable(shard).is_none().then(|| self.state(shard).counter)
     }
 
+    /// Returns each served shard that has a feed for watchers, with the total size of their events.
+    pub fn watched_bytes(&self) -> impl Iterator<Item = (ShardId, u64)> {
+        self.shards.iter().filter_map(|(shard, state)| {
+            let feed = self.feed_head(shard).and(state.feed.as_ref())?;
+            Some((shard, feed.older_bytes.saturating_add(feed.newer_bytes)))
+        })
+    }
+
     /// Returns whether `renewal` should include `shard`: the group serves it, and it has no feed, a feed with
     /// other limits, or less than `keep_ms` of its lease left.
     pub fn needs_renewal(&self, shard: ShardId, renewal: &RenewFeeds) -> bool {

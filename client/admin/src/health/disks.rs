@@ -33,6 +33,19 @@ fn space(node: u64, disk: &DiskStatus, or_drain: &str) -> Option<Problem> {
     let free = free(disk);
     let minimum = bytes(disk.free_bytes_min);
     let shortfall = bytes(disk.shortfall_bytes);
+    if disk.shortfall_inodes > 0 {
+        let (kind, effect) = match disk.state.as_str() {
+            "full" => (ProblemKind::DiskFull, "its groups refuse writes that add data"),
+            _ => (ProblemKind::DiskLow, "it takes no shards, replicas or backups"),
+        };
+        let and_bytes = if disk.shortfall_bytes > 0 { format!(" and {shortfall}") } else { String::new() };
+        return Some(Problem::new(
+            kind,
+            format!("the disk of node {node} is short of inodes, so {effect}"),
+            format!("delete {} files{and_bytes} of other programs from it{or_drain}", disk.shortfall_inodes),
+        ));
+    }
+    let deletion = bytes(disk.delete_bytes.max(disk.shortfall_bytes));
     match disk.state.as_str() {
         "full" => Some(Problem::new(
             ProblemKind::DiskFull,
@@ -40,7 +53,9 @@ fn space(node: u64, disk: &DiskStatus, or_drain: &str) -> Option<Problem> {
                 "the disk of node {node} is nearly full ({free}): it fell below disk-free-bytes-min \
                  ({minimum}), so its groups refuse writes that add data"
             ),
-            format!("free or add {shortfall}, for example by deleting keys{or_drain}"),
+            format!(
+                "free or add {shortfall}, or delete keys that take about {deletion} on that disk{or_drain}"
+            ),
         )),
         "low" => Some(Problem::new(
             ProblemKind::DiskLow,

@@ -520,6 +520,21 @@ fn failing_disks_are_critical() {
 }
 
 #[test]
+fn full_disk_is_reported_with_what_would_cure_it() {
+    let mut view = cluster(1);
+    let full = DiskStatus {
+        state: "full".into(),
+        shortfall_bytes: 1 << 20,
+        delete_bytes: 9 << 20,
+        ..Default::default()
+    };
+    node(&mut view, 2).disk_status = Some(full.clone());
+    expect(&view, &[(DiskFull, "add 1.0 MiB, or delete keys that take about 9.0 MiB")]);
+    node(&mut view, 2).disk_status = Some(DiskStatus { shortfall_inodes: 7, shortfall_bytes: 0, ..full });
+    expect(&view, &[(DiskFull, "delete 7 files of other programs")]);
+}
+
+#[test]
 fn expiring_ca_is_reported_although_the_certificate_lasts() {
     let mut view = cluster(1);
     node(&mut view, 2).certificate_expires_ms = Some(NOW + 300 * 24 * HOUR);

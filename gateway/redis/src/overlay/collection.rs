@@ -78,7 +78,15 @@ impl Root {
         let (ttl_ms, expires_at_ms) = expiry::fields(expiry);
         let value = [&generation.to_be_bytes()[..], &encoded.root[..]].concat().into();
         let value_type = self.kind.into();
-        ops.push(Kind::Put(Put { key, value, ttl_ms, expires_at_ms, value_type, frees_space }));
+        ops.push(Kind::Put(Put {
+            key,
+            value,
+            ttl_ms,
+            expires_at_ms,
+            value_type,
+            frees_space,
+            consumes: false,
+        }));
         for (number, value) in encoded.pages {
             let key = page_key(slot, generation, number);
             ops.push(Kind::Put(Put { key, value, frees_space, ..Put::default() }));
@@ -273,6 +281,11 @@ impl Collection<'_> {
         self.root.intact_since = self.overlay.batches;
     }
 
+    /// Records that the batch [consumes](super::Consumption) data.
+    pub fn mark_consumed(&mut self) {
+        self.overlay.consumption.by_batch = true;
+    }
+
     /// Charges the run's meter with `bytes`.
     pub fn charge(&mut self, bytes: usize) -> Result<(), Stop> {
         self.overlay.meter.charge(bytes)
@@ -309,6 +322,9 @@ impl Collection<'_> {
         // The tree of a stream also holds its groups, so its length says nothing.
         if self.root.kind != Type::Stream && self.len() <= length {
             self.mark_taken();
+        }
+        if self.root.kind != Type::Stream && self.len() < length {
+            self.mark_consumed();
         }
         self.charge(self.tree().dirty_items().saturating_sub(counted_items) * ITEM_BYTES)?;
         let kept_bytes = self.root.tree.total_bytes();

@@ -16,6 +16,7 @@
 //! the selected database.
 
 mod collection;
+mod consumption;
 mod hints;
 mod listing;
 mod pages;
@@ -41,6 +42,7 @@ use flotilla_types::limits::{TXN_BYTES_MAX, TXN_KEYS_MAX};
 
 use self::collection::Root;
 pub(super) use self::collection::{Collection, Transfer};
+use self::consumption::Consumption;
 use self::hints::Guesses;
 pub(super) use self::hints::Hint;
 pub(super) use self::listing::Listing;
@@ -208,6 +210,7 @@ pub(super) struct Overlay {
     /// Whether this run or an earlier one has. TTLs then count from `now_ms`, and not from their load.
     uses_node_clock: bool,
     exceeded: Option<Error>,
+    consumption: Consumption,
 }
 
 /// The methods for commands.
@@ -667,6 +670,7 @@ impl Overlay {
         self.batches += 1;
         self.random = Some(Rng::new(self.seed).fork("batch", self.batches));
         self.emptied.clear();
+        self.consumption.by_batch = false;
         self.undo.clear();
         self.batch_writes.clear();
         self.has_batch_read_pending_ttl = false;
@@ -676,6 +680,7 @@ impl Overlay {
     /// Ends a batch whose commands have all run.
     pub fn end_batch(&mut self) -> Result<(), Stop> {
         self.reject_time_before_load();
+        self.consumption.has_other_writer |= !self.consumption.by_batch && !self.undo.is_empty();
         // Without a comparison, the batch could overwrite a value that was written at a later time.
         if self.has_batch_observed_time {
             // No command sees whether these keys have expired.
@@ -715,6 +720,7 @@ impl Overlay {
     /// Discards the writes of all batches, and keeps their observations.
     pub fn discard_writes(&mut self) {
         self.writes.clear();
+        self.consumption = Consumption::default();
         self.written_bytes = 0;
         self.written_pages = 0;
     }

@@ -313,6 +313,7 @@ impl Stream<'_> {
         value.put_u64(consumer.number);
         value.put_i64(self.now_ms);
         value.put_i64(consumer.active_ms.unwrap_or(-1));
+        self.tree.mark_consumed();
         self.tree.insert(join(&group.consumer_prefix(), &consumer.name), value.into()).map(drop)
     }
 

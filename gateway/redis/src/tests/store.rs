@@ -96,7 +96,7 @@ impl State {
             Kind::Txn(txn) => txn.then_ops.iter().find_map(|op| self.refusal(op)),
             Kind::Put(_) if self.times_out_writes => Some(Code::Timeout),
             Kind::Put(put) if self.refused_key.as_ref() == Some(&put.key) => Some(Code::DiskFull),
-            Kind::Put(put) => (self.is_disk_full && !put.frees_space).then_some(Code::DiskFull),
+            Kind::Put(_) => (self.is_disk_full && op.adds_data()).then_some(Code::DiskFull),
             Kind::Get(get) if get.any_type => None,
             Kind::Get(_) | Kind::Append(_) | Kind::Increment(_) => {
                 self.rows.get(&op.key()?[..])?.2.is_collection().then_some(Code::WrongType)

@@ -10,13 +10,16 @@
 //! | `Low` | new replicas | the scheduler |
 //! | `Full` | also clients' writes that add data | the group's leader |
 //!
-//! Reads, deletes, expiry and the controller's commands are never refused.
+//! Reads, deletes, expiry and the controller's commands are never refused. Writes that lead to a removal but
+//! take space first, such as a new TTL or the delivery of a stream's entry, are refused only once the replica
+//! has used up its [allowance](Group::may_grow_on_full_disk).
 
 mod scrub;
 pub mod stall;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_env::Spawner;
@@ -40,6 +43,8 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(600);
 const CLOSE_MEASURE_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the replicas are checked for dead data.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(5);
+/// The same while the disk is full.
+const FULL_RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two warnings that space cannot be reclaimed.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum time between two warnings about a slow disk.
@@ -55,13 +60,22 @@ pub struct DiskUpkeep {
     reclaiming: Arc<Mutex<()>>,
     /// A single permit, held by a `Compact` request.
     requested: Arc<Semaphore>,
+    /// The sum of the shard groups' [`Group::bytes_to_delete`] while the disk is full, or else 0.
+    bytes_to_delete: Arc<AtomicU64>,
 }
 
 impl DiskUpkeep {
     pub(crate) fn new(store: Arc<Store>, replicas: Replicas, settings: &NodeSettings) -> Self {
         let scrub = Arc::new(Scrub::new(settings));
         let requested = Arc::new(Semaphore::new(1));
-        Self { store, replicas, scrub, reclaiming: Arc::default(), requested }
+        Self {
+            store,
+            replicas,
+            scrub,
+            reclaiming: Arc::default(),
+            requested,
+            bytes_to_delete: Arc::default(),
+        }
     }
 
     /// Spawns the background tasks.
@@ -92,6 +106,8 @@ impl DiskUpkeep {
             reserved_bytes: report.ballast_bytes,
             free_bytes_min: report.free_bytes_min,
             shortfall_bytes: report.shortfall_bytes(),
+            shortfall_inodes: report.shortfall_inodes(),
+            delete_bytes: self.bytes_to_delete.load(Ordering::Relaxed).max(report.shortfall_bytes()),
             refused_snapshot_bytes: space.refused_snapshot_bytes().unwrap_or(0),
             scrub: Some(self.scrub.status()),
         }
@@ -136,7 +152,9 @@ impl DiskUpkeep {
         // The states in which the previous pass has left nothing to reclaim.
         let mut checked = BTreeSet::new();
         loop {
-            let _ = timeout_at(self.store.aligned_deadline(RECLAIM_INTERVAL), pressure.changed()).await;
+            let is_full = || self.store.space().pressure() == DiskPressure::Full;
+            let interval = if is_full() { FULL_RECLAIM_INTERVAL } else { RECLAIM_INTERVAL };
+            let _ = timeout_at(self.store.aligned_deadline(interval), pressure.changed()).await;
             let _reclaiming = self.reclaiming.lock().await;
             let mut is_quiet = true;
             let mut errors = Vec::new();
@@ -150,6 +168,11 @@ impl DiskUpkeep {
             // One blocking section covers all replicas, so that an unchanged one costs no thread switch.
             let states: Vec<_> =
                 blocking(|| running.map(|(id, it)| (StoredState::of(id, &it), it)).collect());
+            let to_delete = states.iter().filter_map(|(_, hosted)| match hosted {
+                HostedReplica::Shards(group) if is_full() => Some(group.bytes_to_delete()),
+                _ => None,
+            });
+            self.bytes_to_delete.store(to_delete.sum(), Ordering::Relaxed);
             for (state, hosted) in states {
                 let reclaimed = match &hosted {
                     _ if faults.fires(failpoint::FORCED_COMPACTION) => compact(&hosted).await.map(|()| true),
@@ -234,27 +257,29 @@ async fn measure(store: Arc<Store>) {
     }
 }
 
-/// Returns whether a write to `shard` is for this group's disks. Otherwise it must get its redirect, because
-/// the shard's owner may have space.
-pub fn serves(machine: &ShardKv, shard: ShardId) -> bool {
-    matches!(machine.phase(shard), ShardPhase::Serving | ShardPhase::Gcing | ShardPhase::BePulling)
+/// Returns whether a full disk refuses `op`, which goes to `shard`.
+pub fn is_refused_when_full(group: &Group<ShardKv>, shard: ShardId, op: &Op) -> bool {
+    // A write to another shard must get its redirect, because that shard's owner may have space.
+    let phase = group.machine().phase(shard);
+    matches!(phase, ShardPhase::Serving | ShardPhase::Gcing | ShardPhase::BePulling)
+        && (op.adds_data() || (op.may_grow() && !group.may_grow_on_full_disk()))
 }
 
 /// Like [`write_refusal`], for a group's part of a transaction in a cluster of `shards` shards. It returns
-/// `None` if that adds no data to the group.
+/// `None` if a full disk allows that part.
 pub fn txn_refusal(group: &Group<ShardKv>, part: &Txn, shards: u32) -> Option<Reply> {
     let refusal = write_refusal(group)?;
-    let machine = group.machine();
-    let mut growing = part.ops().filter(|op| op.adds_data()).filter_map(Op::key);
-    growing.any(|key| serves(&machine, shard_of_key(key, shards))).then_some(refusal)
+    let is_refused =
+        |op: &Op| op.key().is_some_and(|key| is_refused_when_full(group, shard_of_key(key, shards), op));
+    part.ops().any(is_refused).then_some(refusal)
 }
 
 /// Returns the refusal of a client's write that adds data, if this replica leads a group with a full disk.
 pub fn write_refusal(group: &Group<ShardKv>) -> Option<Reply> {
     let node = group.node_under_disk_pressure(DiskPressure::Full)?;
     let message = format!(
-        "the disk of node {node} is nearly full (below disk-free-bytes-min), so writes that add data are \
-         refused: delete keys or free space on that disk; flotilla status shows how much"
+        "the disk of node {node} is nearly full (below disk-free-bytes-min, or short of inodes), so writes \
+         that add data are refused: delete keys or free space on that disk; flotilla status shows how much"
     );
     refusal(group, message)
 }

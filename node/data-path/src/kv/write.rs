@@ -22,6 +22,7 @@ use super::lock_queue::hide_key_locked;
 use super::quota::with_counted_reply;
 use super::reply::{applied_reply, propose_refusal, timed_out};
 use super::shares::charge_write;
+use crate::disk::{is_refused_when_full, write_refusal};
 use crate::load::counters::{Access, value_bytes};
 
 /// The most comparisons and operations of a transaction that joins a batch.
@@ -85,14 +86,19 @@ impl CommandHandler {
         let mut charges = Vec::new();
         let machine = group.machine();
         let is_leader = group.is_leader();
-        let disk_full = crate::disk::write_refusal(&group);
+        let disk_full = write_refusal(&group);
         let reservations = self.context.transactions.reservations();
         for routed in writes.iter_mut() {
             let write = routed.to_write(reservations.timestamp(gid, routed.holder, now_ms));
             routed.reply = self
                 .handoff_refusal(&machine, routed)
                 .or_else(|| freeze_refusal(&machine, routed, &write))
-                .or_else(|| disk_full.as_ref().filter(|_| is_new_data(&machine, routed)).cloned());
+                .or_else(|| {
+                    disk_full
+                        .as_ref()
+                        .filter(|_| is_refused_when_full(&group, routed.shard, &routed.op))
+                        .cloned()
+                });
             if routed.reply.is_none() && routed.account != UNMETERED {
                 match charge_write(&self.context.env.memory, routed.account, routed.op.footprint()) {
                     Ok(charge) => charges.push(charge),
@@ -230,11 +236,6 @@ impl CommandHandler {
             _ => None,
         }
     }
-}
-
-/// Returns whether a write would add data to this group.
-fn is_new_data(machine: &ShardKv, routed: &RoutedCommand) -> bool {
-    crate::disk::serves(machine, routed.shard) && routed.op.adds_data()
 }
 
 /// Rejects a write to a frozen group without proposing it. Only the leader does so: a follower may not have

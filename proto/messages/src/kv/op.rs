@@ -41,6 +41,11 @@ impl Op {
         self.kind.as_ref().is_some_and(Kind::adds_data)
     }
 
+    /// See [`Kind::may_grow`]. False if the kind is missing.
+    pub fn may_grow(&self) -> bool {
+        self.kind.as_ref().is_some_and(Kind::may_grow)
+    }
+
     /// Returns whether only a node may send the operation: it names a reserved key or sets an internal field.
     pub fn is_internal(&self) -> bool {
         match &self.kind {
@@ -49,7 +54,7 @@ impl Op {
                     || txn.ops().any(Self::is_internal)
             }
             Some(Kind::Get(get)) if get.any_type => true,
-            Some(Kind::Put(put)) if put.value_type != 0 || put.frees_space => true,
+            Some(Kind::Put(put)) if put.value_type != 0 || put.frees_space || put.consumes => true,
             _ => self.key().is_some_and(|key| is_reserved(key)),
         }
     }
@@ -127,17 +132,33 @@ impl Kind {
         }
     }
 
-    /// Returns whether the operation may store a key or a value.
+    /// Returns whether the operation may store a key or a value, and is no step towards removing one. A full
+    /// disk refuses it.
     pub fn adds_data(&self) -> bool {
         match self {
-            Self::Get(_) | Self::Delete(_) => false,
-            Self::Put(put) => !put.frees_space,
-            // An expire rewrites the whole row.
-            Self::Append(_) | Self::Increment(_) | Self::Expire(_) => true,
-            // So does a keep-alive, but to refuse it would let a full disk end every lock.
-            Self::KeepAlive(_) => false,
+            Self::Get(_) | Self::Delete(_) | Self::Expire(_) | Self::KeepAlive(_) => false,
+            Self::Put(put) => !put.frees_space && !put.consumes,
+            Self::Append(_) | Self::Increment(_) => true,
             Self::CompareAndSet(cas) => cas.new.is_some(),
             Self::Txn(txn) => txn.ops().any(Op::adds_data),
+        }
+    }
+
+    /// Returns whether the operation takes space, at least until a compaction. If it does not
+    /// [add data](Kind::adds_data), a full disk allows a limited amount of it.
+    pub fn may_grow(&self) -> bool {
+        match self {
+            Self::Put(put) => !put.frees_space,
+            // An expire rewrites the whole row.
+            Self::Expire(_) => true,
+            // So does a keep-alive, but to refuse it would let a full disk end every lock.
+            Self::KeepAlive(_) => false,
+            Self::Txn(txn) => txn.ops().any(Op::may_grow),
+            Self::Get(_)
+            | Self::Delete(_)
+            | Self::Append(_)
+            | Self::Increment(_)
+            | Self::CompareAndSet(_) => self.adds_data(),
         }
     }
 

@@ -218,7 +218,12 @@ pub(crate) fn txn_options(options: &ChaosOptions) -> TxnOptions {
     TxnOptions {
         first_client: TXN_CLIENT_BASE,
         think_time: Duration::ZERO..think_time_max,
-        retention: EVENT_RETENTION_MIN,
+        // A full disk ends the retention of events.
+        retention: if options.classes.contains(&FaultClass::FullDisk) {
+            Duration::ZERO
+        } else {
+            EVENT_RETENTION_MIN
+        },
         uses_gateway: true,
         ..defaults
     }

@@ -5,14 +5,15 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use flotilla_client::{Client, Code, ErrorKind};
+use flotilla_client::{Client, Code, ErrorKind, ScanRange, WatchOptions};
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, ClusterBuilder, eventually};
 use flotilla_e2e::raw_requests;
 use flotilla_test_support::tools;
 use rand::RngCore;
+use tokio::time::sleep;
 
 const MIB: u64 = 1 << 20;
 /// The number of values that make up one MiB.
@@ -87,11 +88,47 @@ impl SmallDisk {
         cluster.restart(&[node]);
     }
 
+    fn free_bytes(&self) -> u64 {
+        let stat = rustix::fs::statvfs(&self.path).expect("statvfs");
+        stat.f_bavail * stat.f_frsize
+    }
+
+    /// Returns the file of another program.
+    fn foreign_file(&self) -> File {
+        File::options().create(true).append(true).open(self.path.join("foreign")).expect("a file")
+    }
+
     /// Fills the disk to the last byte.
     fn fill(&self) {
-        let mut file = File::create(self.path.join("foreign")).expect("a file");
+        let mut file = self.foreign_file();
         while file.write_all(&[1; 1 << 16]).is_ok() {}
-        assert_eq!(rustix::fs::statvfs(&self.path).expect("statvfs").f_bavail, 0);
+    }
+
+    /// Takes all space that becomes free, for a second.
+    async fn keep_full(&self) {
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_secs(1) {
+            self.fill();
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// Resizes the other program's file so that about `bytes` are free.
+    fn leave_free(&self, bytes: u64) {
+        let mut file = self.foreign_file();
+        let others_and_free = file.metadata().expect("its size").len() + self.free_bytes();
+        while self.free_bytes() > bytes && file.write_all(&[1; 1 << 16]).is_ok() {}
+        file.set_len(others_and_free.saturating_sub(bytes)).expect("a smaller file");
+    }
+
+    /// Waits until a flush or a compaction is writing, for at most three seconds.
+    async fn wait_for_output(&self) {
+        let started = Instant::now();
+        let mut most = 0;
+        while started.elapsed() < Duration::from_secs(3) && most < self.free_bytes() + 2 * MIB {
+            most = most.max(self.free_bytes());
+            sleep(Duration::from_millis(1)).await;
+        }
     }
 }
 
@@ -198,6 +235,83 @@ mod full {
 mod root {
     use super::*;
 
+    /// Writes keys under `early/` and, three times as many, under `late/`, until the disk is full.
+    async fn load_until_refused(client: &Client) {
+        let value = incompressible_value();
+        for number in 0.. {
+            let prefix = if number % 4 == 0 { "early" } else { "late" };
+            if let Err(error) = client.put(format!("{prefix}/{number}"), value.clone()).await {
+                return assert_eq!(error.kind(), ErrorKind::Refused(Code::DiskFull), "{error}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn disk_is_filled_and_freed_twenty_times_without_a_restart() {
+        tools::require_root();
+        // Writes stop when the node uses 72 MiB, and resume only below 36 MiB. An empty one uses about 20.
+        let builder =
+            single_node().setting("disk_reserve_bytes", 16 * MIB).setting("disk_free_bytes_min", 72 * MIB);
+        let cluster = builder.start().await;
+        let disk = SmallDisk::mount(&cluster.dir().join("small"), 160 * MIB);
+        disk.adopt(&cluster, 1).await;
+        let client = cluster.client_with_timeout(WAIT_TIMEOUT).await;
+        cluster.join(&client, &[(1, &[1])]).await;
+        let delete = async |prefix: &'static str| client.delete_prefix(prefix).await.expect("a deletion");
+        for round in 0..20 {
+            let marker = format!("round/{round}");
+            match round % 5 {
+                // Another program fills the disk during writes to the log.
+                1 => drop(tokio::join!(load_until_refused(&client), async {
+                    sleep(Duration::from_millis(10 * round)).await;
+                    disk.keep_full().await;
+                    disk.leave_free(u64::MAX);
+                })),
+                // The events of a watcher hold a copy of each value.
+                4 => {
+                    let _watch = Box::pin(client.watch(ScanRange::All, WatchOptions::default())).await;
+                    load_until_refused(&client).await;
+                }
+                _ => load_until_refused(&client).await,
+            }
+            match round % 5 {
+                // It fills the disk during a compaction, and then leaves less than the compaction's input.
+                2 => {
+                    let log = cluster.node(1).data_dir().join("log");
+                    let is_flushed =
+                        async || (file_bytes(&log) < 8 * MIB).then_some(()).ok_or_else(String::new);
+                    eventually("the log is purged", WAIT_TIMEOUT, is_flushed).await;
+                    let values = client.count("").await.expect("a count");
+                    disk.leave_free(values * MIB / VALUES_PER_MIB);
+                    delete("early/").await;
+                    disk.wait_for_output().await;
+                    disk.keep_full().await;
+                    disk.leave_free(10 * MIB);
+                }
+                // It fills the disk for good, so that only the ballast is left.
+                3 => disk.fill(),
+                // The other keys are deleted during a compaction.
+                _ => {
+                    delete("early/").await;
+                    disk.wait_for_output().await;
+                }
+            }
+            delete("early/").await;
+            delete("late/").await;
+            eventually(&format!("the space of {marker} is back"), WAIT_TIMEOUT, async || {
+                let data = files(&cluster.node(1).data_dir().join("data"));
+                let bytes: u64 = data.iter().map(|(bytes, _)| bytes).sum();
+                (bytes < 12 * MIB).then_some(()).ok_or(format!("{data:#?}"))
+            })
+            .await;
+            disk.leave_free(u64::MAX);
+            let put = async || client.put(marker.clone(), "done").await.map_err(|error| error.to_string());
+            eventually(&format!("writes resume after {marker}"), WAIT_TIMEOUT, put).await;
+        }
+        assert_eq!(client.count("").await.expect("a count"), 20);
+        cluster.finish().await;
+    }
+
     #[tokio::test]
     async fn replicas_leave_one_full_disk_of_five() {
         tools::require_root();
@@ -234,8 +348,8 @@ mod root {
             single_node().setting("disk_reserve_bytes", 32 * MIB).setting("disk_free_bytes_min", 16 * MIB);
         let cluster = builder.start().await;
         let disk = SmallDisk::mount(&cluster.dir().join("small"), 320 * MIB);
-        let data_dir = cluster.node(1).data_dir();
         disk.adopt(&cluster, 1).await;
+        let data_dir = cluster.node(1).data_dir();
         let client = cluster.client().await;
         cluster.join(&client, &[(1, &[1])]).await;
         load(&client, "kept", 1).await;
@@ -245,6 +359,7 @@ mod root {
 
         cluster.kill9(&[1]);
         disk.fill();
+        assert_eq!(disk.free_bytes(), 0);
         cluster.restart(&[1]);
         assert!(client.get("kept-0").await.expect("a read on the full disk").is_some());
         let error = client.put("new", "value").await.expect_err("a write on the full disk");

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::{Client, Code, ErrorKind, Expected, GroupId, Ops, ShardId};
+use flotilla_client::{Client, Code, ErrorKind, Expected, GroupId, Ops, ScanRange, ShardId, WatchOptions};
 use flotilla_node::NodeSettings;
 use flotilla_sim::host::Crash;
 use flotilla_sim::plan::SimPlan;
@@ -62,6 +62,8 @@ fn full_disk_of_follower_refuses_only_new_data_until_the_high_watermark() {
         }
         assert_eq!(client.get("kept").await.expect("a read").expect("the key").value, "value");
         assert!(client.keep_alive("kept", SETTLE, None).await.expect("a keep-alive").is_some());
+        assert!(client.expire("kept", 100 * SETTLE).await.expect("a new TTL").is_some());
+        assert_eq!(client.delete_prefix("none").await.expect("a deletion by prefix"), 0);
         assert!(client.delete("doomed").await.expect("a delete").is_some());
         client.txn(Ops::new().get("kept").delete("doomed")).await.expect("a transaction that adds nothing");
         assert_ne!(leader(&world, 1), node);
@@ -79,7 +81,7 @@ fn full_disk_of_follower_refuses_only_new_data_until_the_high_watermark() {
 }
 
 #[test]
-fn collections_can_shrink_on_a_full_disk() {
+fn redis_data_can_be_consumed_and_removed_on_a_full_disk() {
     simulate(NodeSettings::default(), async |world, _| {
         // `OOM` closes a connection.
         let run = async |command: &str| Connection::open(&world, 4).await.run(command).await;
@@ -98,8 +100,19 @@ fn collections_can_shrink_on_a_full_disk() {
         fill(&world, node, 100 * KIB).await;
         for (command, expected) in [
             ("RPUSH l more", "-OOM"),
-            ("LMOVE l other LEFT LEFT", "-OOM"),
-            ("XREADGROUP GROUP g c STREAMS x >", "-OOM"),
+            ("SET new value", "-OOM"),
+            ("COPY l copy", "-OOM"),
+            ("EVAL \"redis.call('del','none');redis.call('set','new','v')\" 0", "-OOM"),
+            ("LMOVE l other LEFT LEFT", "$1000"),
+            ("EVAL \"redis.call('lpop','l');redis.call('set','owner','me');return(1)\" 0", ":1"),
+            ("RENAME owner renamed", "+OK"),
+            ("GETEX renamed EX 1000", "$2"),
+            ("GETDEL renamed", "$2"),
+            ("EXPIRE kept 1000", ":1"),
+            ("PERSIST kept", ":1"),
+            ("PEXPIRE h 1000000", ":1"),
+            ("XREADGROUP GROUP g second COUNT 2 STREAMS x >", "*1"),
+            ("XAUTOCLAIM x g third 0 0 COUNT 1", "*3"),
             ("LPOP l", "$1000"),
             ("BRPOP l 0", "*2"),
             ("LTRIM l 0 1", "+OK"),
@@ -113,12 +126,57 @@ fn collections_can_shrink_on_a_full_disk() {
             ("XREADGROUP GROUP g c NOACK STREAMS x >", "*1"),
             ("XTRIM x MAXLEN 1", ":10"),
             ("XGROUP DESTROY x g", ":1"),
-            ("DEL s z h", ":3"),
+            ("DEL s z", ":2"),
+            ("UNLINK h", ":1"),
             ("XADD x * f v", "-OOM"),
+            ("FLUSHDB", "+OK"),
         ] {
             world.host(node).disk.fill(100 * KIB);
             let reply = run(command).await;
             assert!(reply.starts_with(expected), "{command}: {reply}");
+        }
+    });
+}
+
+#[test]
+fn consumers_cannot_fill_a_full_disk() {
+    simulate(NodeSettings::default(), async |world, _| {
+        let run = async |command: &str| Connection::open(&world, 4).await.run(command).await;
+        let read_as =
+            async |number: u64| run(&format!("XREADGROUP GROUP g {number:01000} STREAMS x >")).await;
+        assert_eq!(run("XGROUP CREATE x g 0 MKSTREAM").await, "+OK");
+        assert_eq!(run("RPUSH l a b").await, ":2");
+        fill(&world, follower(&world), 100 * KIB).await;
+        // Each new consumer takes 1 kB, and all replicas of a node may grow by a quarter of the watermark.
+        let mut consumers = 0;
+        while !read_as(consumers).await.starts_with("-OOM") {
+            consumers += 1;
+            assert!(consumers <= 32, "the stream grows without bound");
+        }
+        assert!(consumers > 0);
+        assert_eq!(run("LPOP l").await, "$1");
+        assert_eq!(run("XGROUP DESTROY x g").await, ":1");
+        // The pages of the stream are deleted in the background.
+        sleep(SETTLE / 2).await;
+        assert_eq!(run("EXPIRE l 1000").await, ":1", "what is deleted may be used again");
+    });
+}
+
+#[test]
+fn full_disk_ends_the_retention_of_events_only_if_they_take_much_space() {
+    simulate(NodeSettings::default(), async |world, client| {
+        let node = follower(&world);
+        for (values, is_retained) in [(1, true), (12, false)] {
+            let watch = Box::pin(client.watch(ScanRange::All, WatchOptions::default())).await;
+            let from = watch.expect("a watch").cursor();
+            for _ in 0..values {
+                client.put("key", vec![7; 100_000]).await.expect("a write");
+            }
+            fill(&world, node, 100 * KIB).await;
+            let resumed = crate::watch::resume(&client, ScanRange::All, from).await;
+            assert_eq!(resumed.err().map(|it| it.kind()), (!is_retained).then_some(ErrorKind::Compacted));
+            world.heal_disk(node);
+            sleep(SETTLE).await;
         }
     });
 }

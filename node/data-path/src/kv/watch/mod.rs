@@ -82,6 +82,10 @@ impl Watches {
         Self(Arc::new(Shared { groups, memory, failpoints, events, compacted, key_polls: Arc::default() }))
     }
 
+    fn group(&self, gid: GroupId) -> Arc<WatchedGroup> {
+        self.0.groups.lock().entry(gid).or_default().clone()
+    }
+
     /// Returns the number of polls that are waiting for an event.
     pub fn waiting_polls(&self) -> usize {
         self.0.groups.lock().values().map(|group| group.tail.waiters()).sum()
@@ -168,7 +172,7 @@ impl Watches {
             gid: gid.get(),
             ..pool_refusal(&exhausted, || too_many_polls(gid, "node"))
         })?;
-        let watched = self.0.groups.lock().entry(gid).or_default().clone();
+        let watched = self.group(gid);
         let mut poll = Poll { handler, group, watched: &watched, failpoints: &self.0.failpoints, query };
         loop {
             let shards = tokio::select! {
