@@ -308,6 +308,7 @@ impl Node {
         let node = self.context.identity.node.get();
         info!(event = "node_stopping", node, "node {node} is shutting down gracefully");
         self.context.replicas.begin_shutdown();
+        self.context.store.stop_waiting_for_space();
         // The heartbeat announces the shutdown, so that the scheduler does not transfer leaderships to this
         // node while the node transfers its own to other nodes.
         let heartbeat = timeout(LAST_HEARTBEAT_TIMEOUT, self.control.send_heartbeat());

@@ -512,6 +512,12 @@ impl Store {
         &self.disk
     }
 
+    /// Makes a write of the log that lacks disk space fail from now on. Call it before the groups are shut
+    /// down, because a group cannot stop while it waits for its vote to be written.
+    pub fn stop_waiting_for_space(&self) {
+        self.writer.stop_waiting_for_space();
+    }
+
     /// Writes all queued operations and stops the log writer. Shut the groups down first.
     pub fn close(&self) {
         self.writer.close();

@@ -130,6 +130,8 @@ struct WriterShared {
     batch_writer: Mutex<BatchWriter>,
     /// Set once the writer task has ended. From then on, `submit` writes the operation itself.
     write_inline: AtomicBool,
+    /// Whether a write that lacks space waits for some, instead of failing.
+    waits_for_space: AtomicBool,
     /// The error message of the first failed write.
     poisoned: watch::Sender<Option<String>>,
 }
@@ -189,6 +191,7 @@ impl LogWriter {
             defers_wake_ups: AtomicBool::new(false),
             batch_writer,
             write_inline: AtomicBool::new(false),
+            waits_for_space: AtomicBool::new(true),
             poisoned: watch::Sender::default(),
         });
         let worker = shared.clone();
@@ -290,8 +293,14 @@ impl LogWriter {
         reason.unwrap_or_default()
     }
 
+    /// Makes a write that lacks space fail from now on.
+    pub fn stop_waiting_for_space(&self) {
+        self.shared.waits_for_space.store(false, Ordering::Relaxed);
+    }
+
     /// Writes the queued operations, fsyncs the sync marker and stops the writer.
     pub fn close(&self) {
+        self.stop_waiting_for_space();
         self.shared.queue.lock().closed = true;
         self.shared.wake_thread.notify_one();
         self.shared.wake_task.notify_one();
@@ -426,7 +435,7 @@ impl WriterShared {
         batch_writer.write(ops, &|| {
             // Waiting for space is not a stall of the disk.
             self.write_steps.fetch_add(2, Ordering::Relaxed);
-            !self.queue.lock().closed
+            self.waits_for_space.load(Ordering::Relaxed)
         });
         self.write_steps.fetch_add(1, Ordering::Relaxed);
         let Some((_, reason)) = &batch_writer.poison else { return };

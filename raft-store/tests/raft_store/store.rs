@@ -438,6 +438,14 @@ async fn log_write_without_space_is_repeated_until_it_is_durable() {
         assert_eq!(node.group.read(Query::Get("a")).await, Ok(QueryResponse::Value(Some(expected.into()))));
         node.stop().await;
     }
+
+    let node = Node::start_on(options, None, &limits).await;
+    eventually("the replica is the leader", || node.group.is_leader()).await;
+    failures.store(u64::MAX, Ordering::Relaxed);
+    node.store.stop_waiting_for_space();
+    let write = tokio::time::timeout(TEST_TIMEOUT, node.group.propose(command(APPEND, "a", "1"))).await;
+    assert!(write.expect("a node that shuts down does not wait for space").is_err());
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
