@@ -46,7 +46,7 @@ fn traffic(shards: &[ShardUsage], groups: &Groups) -> Vec<u64> {
 }
 
 fn busiest(shards: &[ShardUsage], groups: &Groups) -> u64 {
-    traffic(shards, groups).into_iter().max().unwrap()
+    traffic(shards, groups).into_iter().max().unwrap_or(0)
 }
 
 /// Generates realistic clusters: most shards are similar, and a few are hot, large, empty or pinned.
@@ -65,10 +65,11 @@ fn cluster() -> impl Strategy<Value = (Vec<ShardUsage>, Groups)> {
 /// Returns whether one move would lower the busiest group by a third, and keep its target below that too.
 fn has_obvious_move(shards: &[ShardUsage], groups: &Groups) -> bool {
     let traffic = traffic(shards, groups);
-    let lightest = *traffic.iter().min().unwrap();
+    let lightest = traffic.iter().copied().min().unwrap_or(0);
     let busiest = busiest(shards, groups);
-    let is_source =
-        |it: &&ShardUsage| !it.is_fixed && traffic[usize::try_from(it.owner - 1).unwrap()] == busiest;
+    let is_source = |it: &&ShardUsage| {
+        !it.is_fixed && groups.keys().zip(&traffic).any(|group| group == (&it.owner, &busiest))
+    };
     let average = traffic.iter().sum::<u64>() / traffic.len() as u64;
     let mut peaks =
         shards.iter().filter(is_source).map(|it| (busiest - it.traffic).max(lightest + it.traffic));

@@ -104,6 +104,10 @@ impl Rebalancer {
         self.planned_at = Some(Instant::now());
         self.status = Status { hot_shards: hot_shards(&measured, &config.shards), ..Status::default() };
         let lasted = self.imbalances.observe(&measured.plan.moves, &measured.groups);
+        if let Some(wanted) = &measured.without_target {
+            let cause = describe_cause(wanted, &measured.groups);
+            self.status.description = format!("{cause}, but no other group has CPU and disk space to spare");
+        }
         let Some(first) = measured.plan.moves.first() else { return };
         let cause = describe_cause(first, &measured.groups);
         let lasted = match first.reason {

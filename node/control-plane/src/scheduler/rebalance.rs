@@ -127,6 +127,8 @@ pub(super) struct MeasuredPlan {
     /// The sum of those loads for each `Live` group, by gid.
     pub groups: BTreeMap<u64, GroupLoad>,
     pub plan: BalancePlan,
+    /// If the plan is empty only because the other groups lack CPU or space, the first move that is left out.
+    pub without_target: Option<load_balance::PlannedMove>,
 }
 
 /// Returns the tolerance of automatic moves.
@@ -176,8 +178,16 @@ pub(super) fn measure_and_plan(
             is_fixed: machine.is_pinned(shard) || is_excluded(shard),
         });
     }
-    let plan = load_balance::plan(&shards, &capacities(&scheduler.liveness, machine), tolerance);
-    Ok(MeasuredPlan { loads, groups, plan })
+    let mut capacities = capacities(&scheduler.liveness, machine);
+    let plan = load_balance::plan(&shards, &capacities, tolerance);
+    let mut without_target = None;
+    if plan.moves.is_empty()
+        && plan.before.heaviest > tolerance.percent.saturating_add(100).saturating_mul(10)
+    {
+        capacities.values_mut().for_each(|capacity| *capacity = Capacity::UNLIMITED);
+        without_target = load_balance::plan(&shards, &capacities, tolerance).moves.first().copied();
+    }
+    Ok(MeasuredPlan { loads, groups, plan, without_target })
 }
 
 /// Returns what the nodes of each `Live` group can bear. The groups on a node share its space equally.
@@ -208,12 +218,13 @@ pub fn plan(scheduler: &Scheduler, machine: &ShardCtrler, tolerance_percent: u64
     // An operator who asks for it gets even sizes, however small they are.
     let tolerance = Tolerance { percent, bytes_min: 0, ..automatic };
     let config = machine.latest_config().num;
-    let MeasuredPlan { loads, groups, plan } = match measure_and_plan(scheduler, machine, tolerance, |_| {
-        false
-    }) {
-        Ok(measured) => measured,
-        Err(refusal) => return PlanRebalanceResponse { refusal, config, ..PlanRebalanceResponse::default() },
-    };
+    let MeasuredPlan { loads, groups, plan, .. } =
+        match measure_and_plan(scheduler, machine, tolerance, |_| false) {
+            Ok(measured) => measured,
+            Err(refusal) => {
+                return PlanRebalanceResponse { refusal, config, ..PlanRebalanceResponse::default() };
+            }
+        };
     let spread = |load_balance::LoadSpread { heaviest, lightest }| Some(LoadSpread { heaviest, lightest });
     let planned_move = |load_balance::PlannedMove { shard, from, to, .. }| PlannedMove {
         shard,
