@@ -4,13 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_admin::users;
-use flotilla_client::Client;
 use flotilla_client::access::Change;
+use flotilla_client::{Client, ClientOptions, Relay, ScanRange, WatchOptions};
+use flotilla_env::net::ConnectionClass;
+use flotilla_proto::v1::WatchRequest;
+use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_sim::host::Crash;
+use flotilla_sim::net::address;
 use flotilla_sim::plan::{Overrides, SimPlan};
 use flotilla_sim::user_workload::admits;
 use flotilla_sim::world::World;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::scripted;
 
@@ -144,6 +148,31 @@ fn full_disk_neither_blocks_a_revocation_nor_undoes_it() {
             assert_eq!(answers(&world, &tokens).await, expected);
         });
     }
+}
+
+#[test]
+fn watches_and_relayed_calls_count_against_the_limits_of_the_node() {
+    simulate(async |world, _, _| {
+        let held = |resource: &str| {
+            let shares = world.host(NODE).with_node(|node| node.status().shares).expect("the node runs");
+            shares.iter().find(|usage| usage.resource == resource).map_or(0, |usage| usage.held)
+        };
+        // The status shows only what ordinary users hold.
+        let token = "flotilla_harness-a".parse().expect("a valid token");
+        let env = world.anonymous_env(1).with_credentials(None, Some(&token));
+        let service = env.network.connect(&address(NODE), ConnectionClass::Client).expect("an address");
+        // The simulated network buffers the responses of this method, so the call does not return.
+        let at_gateway = async || KvClient::new(service.clone()).watch(WatchRequest::default()).await;
+        let relayed = async {
+            let options = ClientOptions::new([address(NODE)]).relay(Relay::Always);
+            let client = Client::connect_with(options, &env).await.expect("a client");
+            let mut watch = client.watch(ScanRange::All, WatchOptions::default()).await.expect("a watch");
+            while watch.next().await.is_ok() {}
+        };
+        let mut calls = Box::pin(async { tokio::join!(at_gateway(), at_gateway(), relayed) });
+        assert!(timeout(Duration::from_secs(2), &mut calls).await.is_err(), "the watches have ended");
+        assert_eq!((held("watches"), held("relayed_calls") > 0), (2, true));
+    });
 }
 
 #[test]
