@@ -267,12 +267,7 @@ async fn run_phases(
     world.count("unknown", stats.unknown);
     stats.counters.iter().for_each(|(name, count)| world.count(name, *count));
 
-    run_status::enter_phase("convergence");
-    Box::pin(crate::upgrade::finish(world, &client)).await?;
-    Box::pin(crate::resize::finish(world, &client)).await?;
-    Box::pin(crate::growth::finish(world, &client)).await?;
-    wait_for_convergence(world, &client).await?;
-    crate::clock_jump::reset_and_check(world, &client).await?;
+    Box::pin(converge(world, &client)).await?;
     run_status::enter_phase("final writes");
     write_to_every_shard(world, &client).await?;
     run_status::enter_phase("final reads");
@@ -295,6 +290,16 @@ async fn run_phases(
         Box::pin(run_last_phase(world, context, &client, &users)).await?;
     }
     Ok(healed_ns)
+}
+
+/// Completes the planned changes of the cluster, and waits until it is stable.
+async fn converge(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
+    run_status::enter_phase("convergence");
+    Box::pin(crate::upgrade::finish(world, client)).await?;
+    Box::pin(crate::resize::finish(world, client)).await?;
+    Box::pin(crate::growth::finish(world, client)).await?;
+    wait_for_convergence(world, client).await?;
+    crate::clock_jump::reset_and_check(world, client).await
 }
 
 /// Runs the fault phase: the nemesis, or what the plan or the matrix case has in its place.

@@ -120,7 +120,7 @@ impl HeartbeatSender {
                 .saturating_add_unsigned(report.headroom_bytes())
                 .saturating_sub_unsigned(report.shortfall_bytes())
         });
-        is_known.then(|| NodeUsage { cpu_percent, data_bytes, spare_bytes })
+        is_known.then_some(NodeUsage { cpu_percent, data_bytes, spare_bytes })
     }
 }
 
