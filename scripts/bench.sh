@@ -54,9 +54,9 @@
 #   BENCH_BACKUP_RATE     backup: puts per second during the cutover and the lighter backups (default: 1000)
 #   BENCH_NODES           scaling: numbers of nodes (default: 3,6,9)
 #   BENCH_HOT_SECONDS     balancing: time for which each hot set lasts (default: 480); the even one lasts an eighth
-#   BENCH_CGROUP          both: a writable cgroup whose children have the CPU controller; for root, that is
+#   BENCH_CGROUP          scaling, balancing: a writable cgroup whose children have the CPU controller; for root,
 #                         /sys/fs/cgroup (the default), or /sys/fs/cgroup/cpu with cgroups v1
-#   BENCH_NODE_MILLICORES both: CPU limit of each node, at least 50 (default: 125)
+#   BENCH_NODE_MILLICORES scaling, balancing: CPU limit of each node, at least 50 (default: 125)
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."

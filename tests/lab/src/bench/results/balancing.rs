@@ -11,6 +11,8 @@ const TARGET_SHARE: f64 = 0.8;
 const TARGET_SECONDS: usize = 180;
 /// The number of seconds over which throughput is averaged.
 const WINDOW_SECONDS: usize = 10;
+/// The number of consecutive windows that must reach the target. Noise alone can lift one of them that far.
+const TARGET_WINDOWS: usize = 3;
 
 /// Returns the plot and the text. The first phase is the even placement.
 pub(super) fn render(phases: &[Phase]) -> Rendered {
@@ -50,13 +52,15 @@ fn table(phases: &[Phase], even: f64) -> String {
             .to_owned();
     for Phase { gid, hot_shards, necessary_moves, seconds, leader_changes, .. } in phases {
         let (early, late) = seconds.split_at(TARGET_SECONDS.min(seconds.len()));
-        let reached = windows(seconds).find(|(_, ops)| *ops >= TARGET_SHARE * even);
+        let means: Vec<_> = windows(seconds).collect();
+        let reached =
+            means.windows(TARGET_WINDOWS).find(|run| run.iter().all(|(_, ops)| *ops >= TARGET_SHARE * even));
         let _ = writeln!(
             text,
             "| {} | {hot_shards} | {} | {} | {} | {necessary_moves} | {} | {} | {leader_changes} |",
             gid.map_or_else(|| "evenly".to_owned(), |gid| format!("in group {gid}")),
-            grouped(windows(seconds).next().map_or(0.0, |(_, ops)| ops)),
-            reached.map_or_else(|| "never".to_owned(), |(end, _)| end.to_string()),
+            grouped(means.first().map_or(0.0, |(_, ops)| *ops)),
+            reached.map_or_else(|| "never".to_owned(), |run| run[0].0.to_string()),
             if late.is_empty() { String::new() } else { format!("{:.2}", mean_ops(late) / even) },
             moves(early),
             moves(late),
@@ -87,8 +91,8 @@ mod tests {
 
     #[test]
     fn table_has_the_time_to_the_target_and_separates_late_moves() {
-        // One fast second does not reach the target.
-        let parts = [(300, 0, 20), (2000, 0, 1), (300, 0, 18), (300, 9, 1), (900, 0, 140), (900, 1, 2)];
+        // One fast window does not reach the target.
+        let parts = [(300, 0, 20), (2000, 0, 10), (300, 0, 9), (300, 9, 1), (900, 0, 140), (900, 1, 2)];
         let seconds = parts.into_iter().flat_map(|(ops, moves, length)| vec![(ops, moves); length]).collect();
         let report = report(Target::Flotilla, 1.0);
         let phase =
