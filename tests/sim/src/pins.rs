@@ -18,7 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns whether the run has this check. The other runs keep all shards for the random admins.
 pub(crate) fn is_checked(plan: &SimPlan) -> bool {
-    let is_ordinary = !(plan.upgrade || plan.scale || plan.operator_errors);
+    // A recovery from a lost quorum may lose the pin.
+    let is_ordinary = !(plan.upgrade || plan.scale || plan.operator_errors || plan.loses_quorum);
     is_ordinary && plan.admins > 0 && plan.shards > 2 && plan.seed % 2 == 1
 }
 
