@@ -146,7 +146,7 @@ mod tests {
         assert_fields(
             &disk,
             "state state_ms stalled_ms write_median_ms total_bytes free_bytes reserved_bytes \
-             free_bytes_min shortfall_bytes refused_snapshot_bytes scrub",
+             free_bytes_min shortfall_bytes shortfall_inodes delete_bytes refused_snapshot_bytes scrub",
         );
         assert_fields(&disk["scrub"], "running_bytes finished_ago_ms bytes error corrupt");
     }
