@@ -103,7 +103,8 @@ impl ObservedCluster {
             ("snapshot_log_entries", 100),
         ];
         params.settings = settings.map(|(name, value)| (name.to_owned(), value.to_string())).into();
-        params.cluster_settings = ["balance-leaders-after", "balance-replicas-after"]
+        // The scheduler must leave the leaders and replicas in place, also those on a full disk.
+        params.cluster_settings = ["balance-leaders-after", "balance-replicas-after", "replica-changes-max"]
             .map(|name| (name.to_owned(), "0".to_owned()))
             .into();
         let cleanup = CleanupGuard(RunTag::current());
