@@ -15,8 +15,8 @@ impl Client {
     /// measured, and [`Client::read`] returns what remains of it.
     ///
     /// # Errors
-    /// The same as [`Client::put_with_ttl`]. The call rewrites the value, so a nearly full disk allows only a
-    /// limited amount of it.
+    /// The same as [`Client::put_with_ttl`]. The call rewrites the value, so on a nearly full disk it may
+    /// wait for a compaction.
     pub async fn expire(
         &self,
         key: impl Into<Bytes>,

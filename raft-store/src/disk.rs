@@ -16,6 +16,7 @@ use crate::log::sideload::{Fsync, SideloadDir};
 use crate::metrics::DiskStats;
 use crate::open_files::OpenFiles;
 use crate::rocks_counters::RocksCounters;
+use crate::space::log_buffer_bytes_max;
 use crate::state::engine::DataEngine;
 use crate::state::rocks::RocksDataEngine;
 use crate::state::shared_resources::SharedResources;
@@ -138,8 +139,9 @@ impl Disk for RocksDisk {
     fn open_log(&self, dir: &Path) -> io::Result<Arc<dyn LogEngine>> {
         let counters = self.log_counters.clone();
         let open_files = self.shared.open_files.take();
-        let log =
-            RocksLog::open(dir, self.fsync, &self.sideload_dir, counters, self.log_buffer_bytes, open_files);
+        let disk_limit = log_buffer_bytes_max(self.files(), dir.parent().unwrap_or(dir));
+        let buffer_bytes = self.log_buffer_bytes.min(disk_limit);
+        let log = RocksLog::open(dir, self.fsync, &self.sideload_dir, counters, buffer_bytes, open_files);
         Ok(Arc::new(log?))
     }
 

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 
 use crate::blocking::blocking;
 use crate::disk::Disk;
-use crate::files::{FileSystemSpace, OpenMode};
+use crate::files::{FileSystem, FileSystemSpace, OpenMode};
 
 const BALLAST_FILE: &str = "reserve";
 /// The largest automatic ballast. It covers the recovery of the log's unflushed memtables.
@@ -43,6 +43,8 @@ const LOW_WATERMARK_BYTES_MAX: u64 = 1 << 30;
 const LOW_WATERMARK_INODES_MAX: u64 = 4096;
 /// About the number of files that a flush and a checkpoint create.
 const CHECKPOINT_INODES: u64 = 16;
+/// The size of the log's memtables on the smallest disks.
+const LOG_BUFFER_BYTES_MIN: usize = 12 << 20;
 /// How long a refused snapshot is reported. The leader offers it again well within this time.
 const REFUSED_SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(10);
 
@@ -323,6 +325,17 @@ impl DiskSpace {
         ballast.is_failing = resized.is_err();
         ballast.bytes != before
     }
+}
+
+/// Returns the most that the log's memtables may take on the file system of `dir`. A replica's snapshot
+/// interval is at most a quarter of that.
+///
+/// A write is stored up to three times until the next snapshot: in the log's WAL, in its SSTs and in the data.
+/// With the usual sizes, that would fill a small disk, and leave no space for the flushes that free it.
+pub(crate) fn log_buffer_bytes_max(files: &dyn FileSystem, dir: &Path) -> usize {
+    let total = files.space(dir).map_or(0, |space| space.total_bytes);
+    let share = usize::try_from(total / 32).ok().filter(|_| total > 0);
+    share.map_or(usize::MAX, |share| share.max(LOG_BUFFER_BYTES_MIN))
 }
 
 fn log_pressure(pressure: DiskPressure, report: &SpaceReport) {

@@ -150,6 +150,8 @@ pub struct Store {
     /// Kept here, so that a replica that is reopened still knows what has been deleted.
     pub(crate) dead_data: Mutex<BTreeMap<ReplicaId, Arc<Mutex<DeadDataEstimator>>>>,
     pub(crate) log_size: Arc<LogSize>,
+    /// The longest snapshot interval that the size of the disk allows.
+    pub(crate) snapshot_log_bytes_max: usize,
     memory: MemoryBudget,
     /// The time and the result of the last [`Store::directory_bytes`].
     directory_size: Mutex<Option<(Instant, u64)>>,
@@ -199,6 +201,7 @@ impl Store {
             None => create_identity(&dir, &options, DiskId(env.random.next_u64()))?,
         };
         new_dir::finish(files, &dir);
+        let snapshot_log_bytes_max = crate::space::log_buffer_bytes_max(files, &dir) / 4;
         let space = Arc::new(DiskSpace::open(options.disk.clone(), &dir, options.space_limits));
         let (log, marker, sequence) = open_log(&dir, &*options.disk)?;
         let writer = LogWriter::start(
@@ -234,6 +237,7 @@ impl Store {
             open_replicas: Mutex::default(),
             dead_data: Mutex::default(),
             log_size: Arc::default(),
+            snapshot_log_bytes_max,
             memory: env.memory.clone(),
             slow_nodes: Mutex::default(),
             directory_size: Mutex::default(),

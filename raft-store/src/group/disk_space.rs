@@ -188,7 +188,7 @@ impl<M: StateMachine> Group<M> {
         let (stored, dead) = self.stored_and_dead_bytes();
         let is_busy =
             self.inner.log.take_recent_bytes() > QUIET_BYTES_MAX || self.machine().is_bulk_loading();
-        let has_grown = self.has_dead_growth(stored, dead);
+        let has_grown = self.has_dead_growth();
         if is_busy && pressure == DiskPressure::None && !has_grown {
             return Ok(false);
         }
@@ -217,11 +217,13 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Returns whether a disk of the group is full, and dead data takes half of the allowance for growth.
-    fn has_dead_growth(&self, stored: u64, dead: u64) -> bool {
+    /// [`Group::reclaim_space`] then compacts the replica. May block on the disk.
+    pub fn has_dead_growth(&self) -> bool {
         if self.node_under_disk_pressure(DiskPressure::Full).is_none() {
             self.inner.dead_data.lock().stored_when_full = None;
             return false;
         }
+        let (stored, dead) = self.stored_and_dead_bytes();
         let growth = self.inner.dead_data.lock().growth_bytes(stored);
         growth.min(dead) > self.growth_bytes_max() / 2
     }

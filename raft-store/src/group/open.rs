@@ -55,7 +55,9 @@ impl<M: StateMachine> Group<M> {
         store: &Arc<Store>,
         env: &Environment,
     ) -> Result<Self, StoreError> {
-        let GroupOptions { replica: id, machine_options, timings, limits, forced } = options;
+        let GroupOptions { replica: id, machine_options, timings, mut limits, forced } = options;
+        limits.keep_bytes = limits.keep_bytes.min(store.snapshot_log_bytes_max);
+        limits.snapshot_log_bytes = limits.snapshot_log_bytes.min(store.snapshot_log_bytes_max as u64);
         let config = Arc::new(raft_config(id.to_string(), &timings)?);
         let claim = store.claim(id)?;
         let faults = env.failpoints.clone();

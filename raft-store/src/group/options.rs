@@ -152,7 +152,8 @@ pub struct GroupLimits {
     /// first snapshot earlier, so that members do not all build snapshots at the same time.
     pub snapshot_entries: u64,
     /// The number of bytes appended since the last snapshot that triggers a new one. Staggered like
-    /// `snapshot_entries`. Replicas take snapshots earlier while all on the node exceed 16 times as much.
+    /// `snapshot_entries`. Replicas take snapshots earlier while all on the node exceed 16 times as much,
+    /// and on a disk that is less than 128 times as large.
     pub snapshot_log_bytes: u64,
     /// The maximum number of entries that a purge keeps for slightly lagging followers. A leader may keep
     /// more for a member that is offline or receiving a snapshot.

@@ -12,7 +12,8 @@
 //!
 //! Reads, deletes, expiry and the controller's commands are never refused. Writes that lead to a removal but
 //! take space first, such as a new TTL or the delivery of a stream's entry, are refused only once the replica
-//! has used up its [allowance](Group::may_grow_on_full_disk).
+//! has used up its [allowance](Group::may_grow_on_full_disk). If a compaction will renew that, as it does after
+//! new TTLs, the refusal is `OVERLOADED`, so that clients retry.
 
 mod scrub;
 pub mod stall;
@@ -257,21 +258,32 @@ async fn measure(store: Arc<Store>) {
     }
 }
 
-/// Returns whether a full disk refuses `op`, which goes to `shard`.
-pub fn is_refused_when_full(group: &Group<ShardKv>, shard: ShardId, op: &Op) -> bool {
+/// Returns the refusal of `op`, which goes to `shard`, unless a full disk allows it. `disk_full` is the
+/// group's [`write_refusal`].
+pub fn op_refusal(group: &Group<ShardKv>, disk_full: &Reply, shard: ShardId, op: &Op) -> Option<Reply> {
     // A write to another shard must get its redirect, because that shard's owner may have space.
     let phase = group.machine().phase(shard);
-    matches!(phase, ShardPhase::Serving | ShardPhase::Gcing | ShardPhase::BePulling)
-        && (op.adds_data() || (op.may_grow() && !group.may_grow_on_full_disk()))
+    if !matches!(phase, ShardPhase::Serving | ShardPhase::Gcing | ShardPhase::BePulling) {
+        return None;
+    }
+    if op.adds_data() {
+        return Some(disk_full.clone());
+    }
+    if !op.may_grow() || group.may_grow_on_full_disk() {
+        return None;
+    }
+    let code = if group.has_dead_growth() { Code::Overloaded } else { Code::DiskFull };
+    Some(Reply { code: code.into(), ..disk_full.clone() })
 }
 
 /// Like [`write_refusal`], for a group's part of a transaction in a cluster of `shards` shards. It returns
 /// `None` if a full disk allows that part.
 pub fn txn_refusal(group: &Group<ShardKv>, part: &Txn, shards: u32) -> Option<Reply> {
-    let refusal = write_refusal(group)?;
-    let is_refused =
-        |op: &Op| op.key().is_some_and(|key| is_refused_when_full(group, shard_of_key(key, shards), op));
-    part.ops().any(is_refused).then_some(refusal)
+    let disk_full = write_refusal(group)?;
+    let refusals =
+        part.ops().filter_map(|op| op_refusal(group, &disk_full, shard_of_key(op.key()?, shards), op));
+    // A retry helps only if it helps every operation.
+    refusals.max_by_key(|refusal| refusal.code() == Code::DiskFull)
 }
 
 /// Returns the refusal of a client's write that adds data, if this replica leads a group with a full disk.

@@ -22,7 +22,7 @@ use super::lock_queue::hide_key_locked;
 use super::quota::with_counted_reply;
 use super::reply::{applied_reply, propose_refusal, timed_out};
 use super::shares::charge_write;
-use crate::disk::{is_refused_when_full, write_refusal};
+use crate::disk::{op_refusal, write_refusal};
 use crate::load::counters::{Access, value_bytes};
 
 /// The most comparisons and operations of a transaction that joins a batch.
@@ -93,12 +93,7 @@ impl CommandHandler {
             routed.reply = self
                 .handoff_refusal(&machine, routed)
                 .or_else(|| freeze_refusal(&machine, routed, &write))
-                .or_else(|| {
-                    disk_full
-                        .as_ref()
-                        .filter(|_| is_refused_when_full(&group, routed.shard, &routed.op))
-                        .cloned()
-                });
+                .or_else(|| op_refusal(&group, disk_full.as_ref()?, routed.shard, &routed.op));
             if routed.reply.is_none() && routed.account != UNMETERED {
                 match charge_write(&self.context.env.memory, routed.account, routed.op.footprint()) {
                     Ok(charge) => charges.push(charge),

@@ -290,6 +290,13 @@ mod root {
                 }
                 // It fills the disk for good, so that only the ballast is left.
                 3 => disk.fill(),
+                // A new TTL rewrites the value, so compactions must keep up with the requests.
+                0 if round == 5 => {
+                    for number in 0..client.count("late/").await.expect("a count") {
+                        let key = format!("late/{number}");
+                        client.expire(key, Duration::from_secs(3600)).await.expect("a new TTL");
+                    }
+                }
                 // The other keys are deleted during a compaction.
                 _ => {
                     delete("early/").await;
