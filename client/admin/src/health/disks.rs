@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use flotilla_proto::format::{bytes, millis};
-use flotilla_proto::kv_v1::{DiskStatus, SLOW_DISK_MS_MIN};
+use flotilla_proto::kv_v1::{DiskStatus, GetStatusResponse, SLOW_DISK_MS_MIN};
 
 use crate::health::{ClusterView, Problem, ProblemKind};
 
@@ -11,13 +11,15 @@ use crate::health::{ClusterView, Problem, ProblemKind};
 pub(super) const STALLED_MS_MIN: u64 = 5000;
 
 pub(super) fn problems(view: &ClusterView, drainable: &BTreeSet<u64>) -> Vec<Problem> {
-    let disks = view.statuses().filter_map(|status| Some((status.node, status.disk_status.as_ref()?)));
-    let on_disk = |(node, disk)| {
+    let disks = view.statuses().filter_map(|status| Some((status, status.disk_status.as_ref()?)));
+    let on_disk = |(status, disk): (&GetStatusResponse, &DiskStatus)| {
+        let node = status.node;
+        let has_keys = status.replicas.iter().any(|replica| replica.gid != 0);
         let or_drain = match drainable.contains(&node) {
             true => format!(", or run `flotilla ctl drain {node}`"),
             false => String::new(),
         };
-        let space = space(node, disk, &or_drain).map(|problem| problem.aged(view.now_ms, disk.state_ms));
+        let space = space(node, disk, has_keys).map(|problem| problem.aged(view.now_ms, disk.state_ms));
         let found =
             [space, snapshot(node, disk), speed(view, node, disk, &or_drain), scrub(view, node, disk)];
         found.into_iter().flatten().map(move |problem| problem.on_nodes([node]))
@@ -29,7 +31,8 @@ fn free(disk: &DiskStatus) -> String {
     format!("{} of {} free", bytes(disk.free_bytes), bytes(disk.total_bytes))
 }
 
-fn space(node: u64, disk: &DiskStatus, or_drain: &str) -> Option<Problem> {
+/// It does not advise a drain, because the scheduler has already moved the replicas that fit elsewhere.
+fn space(node: u64, disk: &DiskStatus, has_keys: bool) -> Option<Problem> {
     let free = free(disk);
     let minimum = bytes(disk.free_bytes_min);
     let shortfall = bytes(disk.shortfall_bytes);
@@ -42,20 +45,22 @@ fn space(node: u64, disk: &DiskStatus, or_drain: &str) -> Option<Problem> {
         return Some(Problem::new(
             kind,
             format!("the disk of node {node} is short of inodes, so {effect}"),
-            format!("delete {} files{and_bytes} of other programs from it{or_drain}", disk.shortfall_inodes),
+            format!("delete {} files{and_bytes} of other programs from it", disk.shortfall_inodes),
         ));
     }
     let deletion = bytes(disk.delete_bytes.max(disk.shortfall_bytes));
+    let or_delete = match has_keys {
+        true => format!(", delete keys that take about {deletion} on that disk, or add a node"),
+        false => String::new(),
+    };
     match disk.state.as_str() {
         "full" => Some(Problem::new(
             ProblemKind::DiskFull,
             format!(
                 "the disk of node {node} is nearly full ({free}): it fell below disk-free-bytes-min \
-                 ({minimum}), so its groups refuse writes that add data"
+                 ({minimum}), so its groups refuse writes that add data until there is a margin above that"
             ),
-            format!(
-                "free or add {shortfall}, or delete keys that take about {deletion} on that disk{or_drain}"
-            ),
+            format!("free or add {shortfall}{or_delete}"),
         )),
         "low" => Some(Problem::new(
             ProblemKind::DiskLow,

@@ -529,7 +529,7 @@ fn full_disk_is_reported_with_what_would_cure_it() {
         ..Default::default()
     };
     node(&mut view, 2).disk_status = Some(full.clone());
-    expect(&view, &[(DiskFull, "add 1.0 MiB, or delete keys that take about 9.0 MiB")]);
+    expect(&view, &[(DiskFull, "add 1.0 MiB, delete keys that take about 9.0 MiB")]);
     node(&mut view, 2).disk_status = Some(DiskStatus { shortfall_inodes: 7, shortfall_bytes: 0, ..full });
     expect(&view, &[(DiskFull, "delete 7 files of other programs")]);
 }
