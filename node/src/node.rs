@@ -279,6 +279,11 @@ impl Node {
         self.context.status(None)
     }
 
+    /// Returns, for each resource, the user who is closest to its share.
+    pub fn share_usages(&self) -> Vec<flotilla_proto::kv_v1::ShareUsage> {
+        self.context.share_usages()
+    }
+
     /// Returns the applied index of the local replica of `gid` and a digest of its data at that index, or
     /// `None` if there is no such replica or it cannot be read.
     pub fn digest(&self, gid: GroupId) -> Option<(u64, u64)> {

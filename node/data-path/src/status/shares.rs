@@ -9,7 +9,7 @@ use crate::replica::HostedReplica;
 impl NodeContext {
     /// Returns, for each resource, the user who is closest to its share, unless that user is disabled. Its
     /// rows then only wait for their expiry.
-    pub(super) fn share_usages(&self) -> Vec<ShareUsage> {
+    pub fn share_usages(&self) -> Vec<ShareUsage> {
         if !self.access.is_enforced() {
             return Vec::new();
         }

@@ -154,7 +154,8 @@ fn full_disk_neither_blocks_a_revocation_nor_undoes_it() {
 fn watches_and_relayed_calls_count_against_the_limits_of_the_node() {
     simulate(async |world, _, _| {
         let held = |resource: &str| {
-            let shares = world.host(NODE).with_node(|node| node.status().shares).expect("the node runs");
+            let shares =
+                world.host(NODE).with_node(flotilla_node::Node::share_usages).expect("the node runs");
             shares.iter().find(|usage| usage.resource == resource).map_or(0, |usage| usage.held)
         };
         // The status shows only what ordinary users hold.
