@@ -31,20 +31,31 @@ pub struct ShardUsage {
     pub is_fixed: bool,
 }
 
-/// What the nodes of a group can bear.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// What the nodes of a group can bear. The default has no limits.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Capacity {
-    /// The total size of the shards that the group may receive.
-    pub room_bytes: u64,
-    /// The total size of the shards that must leave it, because a disk is nearly full.
-    pub excess_bytes: u64,
+    /// The group's part of each of its nodes' space, by node.
+    pub nodes: BTreeMap<u64, Space>,
     /// Whether its leader has no CPU to spare. It then receives shards only to free a disk.
     pub is_overloaded: bool,
 }
 
+/// Limits on the total size of the shards that move to or from a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Space {
+    /// What the node may receive from groups on other nodes.
+    pub room_bytes: u64,
+    /// What may move between two of its groups, which takes space only during the move.
+    pub spare_bytes: u64,
+    /// What must leave the node, because its disk is nearly full.
+    pub excess_bytes: u64,
+}
+
 impl Capacity {
-    /// The capacity of a group that can receive any shard.
-    pub const UNLIMITED: Self = Self { room_bytes: u64::MAX, excess_bytes: 0, is_overloaded: false };
+    /// Returns the greatest excess, and its node.
+    fn fullest(&self) -> Option<(u64, u64)> {
+        self.nodes.iter().map(|(node, space)| (space.excess_bytes, *node)).max()
+    }
 }
 
 /// The imbalance that is not worth a move: a percentage, but at least an absolute amount.
@@ -117,8 +128,9 @@ const CANDIDATES_MAX: usize = 16;
 pub fn plan(shards: &[ShardUsage], groups: &BTreeMap<u64, Capacity>, tolerance: Tolerance) -> BalancePlan {
     let mut planner = Planner::new(shards, groups, tolerance);
     let before = planner.spread();
-    for (gid, capacity) in groups.iter().filter(|(_, capacity)| capacity.excess_bytes > 0) {
-        let level = planner.groups[gid].totals[BYTES].saturating_sub(capacity.excess_bytes);
+    for (gid, capacity) in groups {
+        let excess = capacity.fullest().map_or(0, |(excess, _)| excess);
+        let level = planner.groups[gid].totals[BYTES].saturating_sub(excess);
         // Every shard that leaves helps, even if the group does not reach the level.
         while planner.groups[gid].totals[BYTES] > level && planner.move_one(Reason::Space, *gid, level) {}
     }
@@ -172,7 +184,7 @@ impl<'a> Planner<'a> {
     fn new(shards: &'a [ShardUsage], capacities: &BTreeMap<u64, Capacity>, tolerance: Tolerance) -> Self {
         let empty =
             |capacity| Group { capacity, received_bytes: 0, totals: [0; 2], movable: Default::default() };
-        let groups = capacities.iter().map(|(gid, capacity)| (*gid, empty(*capacity))).collect();
+        let groups = capacities.iter().map(|(gid, capacity)| (*gid, empty(capacity.clone()))).collect();
         let mut planner = Self {
             shards,
             tolerance,
@@ -272,16 +284,27 @@ impl<'a> Planner<'a> {
         let quantity = reason.quantity();
         let movable = &self.groups[&source].movable[quantity];
         let excess = self.groups[&source].totals[quantity] - level;
+        let room = |target| self.room(reason, source, target);
         let is_open = |(_, gid): &&(u64, u64)| {
-            *gid != source && self.room(*gid) > 0 && (reason == Reason::Space || !self.is_overloaded(*gid))
+            *gid != source && room(*gid) > 0 && (reason == Reason::Space || !self.is_overloaded(*gid))
         };
         let mut targets = self.order[quantity].iter().filter(is_open).take(CANDIDATES_MAX);
         let found = targets.find_map(|&(total, target)| {
-            let fit = if reason == Reason::Space { self.room(target) } else { level.checked_sub(total)? };
+            let room = room(target);
+            let fit = if reason == Reason::Space { room } else { level.checked_sub(total)? };
             let sufficient = movable.range((excess, 0)..).take_while(|(value, _)| *value <= fit);
             let others = movable.range(..=((excess - 1).min(fit), u32::MAX)).rev();
             let shards = sufficient.take(CANDIDATES_MAX).chain(others.take(CANDIDATES_MAX));
-            shards.filter(|(value, shard)| *value > 0 && self.fits(*shard, target)).find_map(|&(_, shard)| {
+            let mut shards =
+                shards.filter(|(value, shard)| *value > 0 && self.values(*shard)[BYTES] <= room).peekable();
+            if reason == Reason::Traffic {
+                // Of the shards with about the same traffic, the smallest is the cheapest to move.
+                let (best, _) = **shards.peek()?;
+                let similar = shards.filter(|(value, _)| value.abs_diff(best) <= best / 16);
+                let (_, shard) = similar.min_by_key(|(_, shard)| self.values(*shard)[BYTES])?;
+                return Some((*shard, target, None));
+            }
+            shards.find_map(|&(_, shard)| {
                 let needs_swap =
                     reason == Reason::Size && self.traffic_room(target) < self.values(shard)[TRAFFIC];
                 let back = if needs_swap { Some(self.shard_to_swap(shard, source, target)?) } else { None };
@@ -304,7 +327,8 @@ impl<'a> Planner<'a> {
         let similar = self.groups[&target].movable[TRAFFIC].range((least, 0)..=(most, u32::MAX));
         let by_size = similar.take(CANDIDATES_MAX).map(|(_, other)| (self.values(*other)[BYTES], *other));
         let (other_bytes, other) = by_size.min()?;
-        (other_bytes <= bytes / 2 && self.fits(other, source) && !self.is_overloaded(source)).then_some(other)
+        (other_bytes <= self.room(Reason::Size, target, source).min(bytes / 2) && !self.is_overloaded(source))
+            .then_some(other)
     }
 
     /// Returns the traffic that a move for size may add to a group: it must neither pass the busiest group
@@ -321,14 +345,18 @@ impl<'a> Planner<'a> {
         self.groups[&gid].capacity.is_overloaded
     }
 
-    /// Returns the bytes that a group may still receive. Shards that leave it free their space only later.
-    fn room(&self, gid: u64) -> u64 {
-        let group = &self.groups[&gid];
-        group.capacity.room_bytes.saturating_sub(group.received_bytes)
-    }
-
-    fn fits(&self, shard: u32, gid: u64) -> bool {
-        self.values(shard)[BYTES] <= self.room(gid)
+    /// Returns the bytes that may still move from `source` to `target`. Shards that leave the target free their
+    /// space only later.
+    fn room(&self, reason: Reason, source: u64, target: u64) -> u64 {
+        let source = &self.groups[&source].capacity;
+        let target = &self.groups[&target];
+        let to_free = source.fullest().filter(|_| reason == Reason::Space).map(|(_, node)| node);
+        let rooms = target.capacity.nodes.iter().map(|(node, space)| match source.nodes.contains_key(node) {
+            true if to_free == Some(*node) => 0,
+            true => space.spare_bytes,
+            false => space.room_bytes,
+        });
+        rooms.min().unwrap_or(u64::MAX).saturating_sub(target.received_bytes)
     }
 
     fn record(&mut self, planned: PlannedMove) {

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 
 use crate::api::command::ChangeReplicas;
 use crate::api::{GroupState, Registry};
+use crate::load_balance::Space;
 
 /// The fill up to which replicas are balanced by number. Above it, they are balanced by fill.
 const BALANCED_PERCENT: u64 = 50;
@@ -45,12 +46,15 @@ impl DiskUsage {
         fill_percent(self.data_bytes, self.capacity_bytes()) > SHORT_PERCENT
     }
 
-    /// Returns the bytes of shards that the node may receive, and the bytes of shards that should leave it.
-    pub fn shard_room_and_excess(&self) -> (u64, u64) {
+    /// Returns the limits on shard moves for one of the node's `groups`, which share its space equally.
+    pub fn shard_space(&self, groups: u64) -> Space {
         let at_fill = |percent: u64| self.capacity_bytes() / 100 * percent;
-        let room = at_fill(SHARD_TARGET_PERCENT).saturating_sub(self.data_bytes);
         let must_shed = self.data_bytes > at_fill(SHARD_SOURCE_PERCENT);
-        (room, if must_shed { self.data_bytes - at_fill(SHORT_PERCENT) } else { 0 })
+        Space {
+            room_bytes: at_fill(SHARD_TARGET_PERCENT).saturating_sub(self.data_bytes) / groups,
+            spare_bytes: u64::try_from(self.spare_bytes).unwrap_or(0) / groups,
+            excess_bytes: if must_shed { (self.data_bytes - at_fill(SHORT_PERCENT)) / groups } else { 0 },
+        }
     }
 
     fn capacity_bytes(&self) -> u64 {

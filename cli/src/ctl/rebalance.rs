@@ -140,9 +140,10 @@ fn format_plan(plan: &PlanRebalanceResponse) -> Result<String> {
         ]);
     }
     text += &format!(
-        "\n{}\n{} shards, {} to move",
+        "\n{}\n{} {}, {} to move",
         table::render(&moves),
         plan.moves.len(),
+        flotilla_proto::format::agree(&plan.moves, "shard", "shards"),
         format_bytes(total_bytes(plan))
     );
     Ok(text
@@ -170,7 +171,7 @@ mod tests {
         assert!(format_plan(&PlanRebalanceResponse { after: None, ..plan.clone() }).is_err());
         let text = format_plan(&plan).unwrap();
         for expected in
-            ["heaviest group 150 %", "1 shards, 2.0 KiB to move", "afterwards heaviest 104 %, lightest 96 %"]
+            ["heaviest group 150 %", "1 shard, 2.0 KiB to move", "afterwards heaviest 104 %, lightest 96 %"]
         {
             assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_shardctrler::load_balance::{
-    BalancePlan, Capacity, PlannedMove, Reason, ShardUsage, Tolerance, plan,
+    BalancePlan, Capacity, PlannedMove, Reason, ShardUsage, Space, Tolerance, plan,
 };
 use flotilla_test_support::cpu_time::thread_cpu_time;
 use proptest::prelude::*;
@@ -13,7 +13,7 @@ const TOLERANCE: Tolerance = Tolerance { percent: 20, traffic_min: 200, bytes_mi
 type Groups = BTreeMap<u64, Capacity>;
 
 fn groups(count: u64) -> Groups {
-    (1..=count).map(|gid| (gid, Capacity::UNLIMITED)).collect()
+    (1..=count).map(|gid| (gid, Capacity::default())).collect()
 }
 
 /// Returns the shards that each `(count, owner, traffic, bytes)` describes.
@@ -133,17 +133,18 @@ proptest! {
         (shards, mut groups) in cluster(),
         limits in prop::collection::vec((0u64..3000, 0u64..3000, any::<bool>()), 8),
     ) {
-        for (capacity, (room, excess, is_overloaded)) in groups.values_mut().zip(limits) {
-            *capacity = match excess.checked_sub(2500) {
-                Some(excess_bytes) => Capacity { room_bytes: 0, excess_bytes, is_overloaded },
-                None => Capacity { room_bytes: room, excess_bytes: 0, is_overloaded },
-            };
+        // Each group has a node of its own.
+        for ((gid, capacity), (room, excess, is_overloaded)) in groups.iter_mut().zip(limits) {
+            let excess_bytes = excess.saturating_sub(2500);
+            let room_bytes = if excess_bytes > 0 { 0 } else { room };
+            let space = Space { room_bytes, spare_bytes: u64::MAX, excess_bytes };
+            *capacity = Capacity { nodes: [(*gid, space)].into(), is_overloaded };
         }
         let moves = plan(&shards, &groups, TOLERANCE).moves;
         for (gid, capacity) in &groups {
             let received = || moves.iter().filter(|it| it.to == *gid);
             let bytes: u64 = received().map(|it| shards[it.shard as usize].bytes).sum();
-            prop_assert!(bytes <= capacity.room_bytes);
+            prop_assert!(bytes <= capacity.nodes[gid].room_bytes);
             prop_assert!(!capacity.is_overloaded || received().all(|it| it.reason == Reason::Space));
         }
     }
@@ -194,6 +195,13 @@ fn warm_shards_leave_a_hot_one_that_fits_nowhere_else() {
 }
 
 #[test]
+fn smallest_of_equally_busy_shards_moves() {
+    let shards = shards(&[(1, 1, 1010, 20), (1, 1, 1000, 0), (1, 1, 1020, 20), (1, 2, 1000, 40)]);
+    let moves = plan(&shards, &groups(2), TOLERANCE).moves;
+    assert_eq!(moves, [PlannedMove { shard: 1, from: 1, to: 2, reason: Reason::Traffic }]);
+}
+
+#[test]
 fn large_shards_are_swapped_for_small_ones_if_traffic_is_even() {
     let mut shards = shards(&[(8, 1, 1000, 1000), (8, 2, 1000, 10)]);
     let planned = execute(&mut shards, &groups(2));
@@ -205,19 +213,25 @@ fn large_shards_are_swapped_for_small_ones_if_traffic_is_even() {
 #[test]
 fn overload_everywhere_moves_nothing() {
     let shards = shards(&[(8, 1, 1000, 1000), (8, 2, 300, 10)]);
-    let overloaded = Capacity { is_overloaded: true, ..Capacity::UNLIMITED };
-    assert_eq!(plan(&shards, &[(1, overloaded), (2, overloaded)].into(), TOLERANCE).moves, []);
-    assert_ne!(plan(&shards, &[(1, overloaded), (2, Capacity::UNLIMITED)].into(), TOLERANCE).moves, []);
+    let overloaded = Capacity { is_overloaded: true, ..Capacity::default() };
+    assert_eq!(
+        plan(&shards, &[(1, overloaded.clone()), (2, overloaded.clone())].into(), TOLERANCE).moves,
+        []
+    );
+    assert_ne!(plan(&shards, &[(1, overloaded), (2, Capacity::default())].into(), TOLERANCE).moves, []);
 }
 
 #[test]
 fn shards_leave_a_full_disk_and_do_not_return() {
+    let space = |room_bytes, excess_bytes| Space { room_bytes, spare_bytes: 1000, excess_bytes };
+    // Both groups are also on node 9. It has no room, but a move between them does not change its data.
+    let on = |node, own| Capacity { nodes: [(node, own), (9, space(0, 50))].into(), is_overloaded: false };
+    let with = |first, second| Groups::from([(1, on(1, first)), (2, on(2, second))]);
     let mut shards = shards(&[(8, 1, 1000, 100), (8, 2, 1000, 100)]);
-    let full = |excess_bytes| Capacity { room_bytes: 0, excess_bytes, is_overloaded: false };
-    let moves = execute(&mut shards, &[(1, full(450)), (2, Capacity::UNLIMITED)].into()).moves;
+    let moves = execute(&mut shards, &with(space(0, 450), space(1000, 0))).moves;
     assert!(moves.len() == 5 && moves.iter().all(|it| it.reason == Reason::Space), "{moves:?}");
-    assert_eq!(plan(&shards, &[(1, full(0)), (2, Capacity::UNLIMITED)].into(), TOLERANCE).moves, []);
-    assert_eq!(plan(&shards, &[(1, full(100)), (2, full(100))].into(), TOLERANCE).moves, []);
+    assert_eq!(plan(&shards, &with(space(0, 0), space(1000, 0)), TOLERANCE).moves, []);
+    assert_eq!(plan(&shards, &with(space(0, 100), space(0, 100)), TOLERANCE).moves, []);
 }
 
 /// The limit is on CPU time, and catches a change of complexity.

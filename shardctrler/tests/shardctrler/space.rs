@@ -182,7 +182,8 @@ fn short_disk_sheds_only_what_it_must_despite_a_backup_and_a_dead_node() {
 #[test]
 fn node_between_the_two_marks_neither_receives_nor_sheds_shards() {
     let at = |data_bytes, spare_bytes| {
-        DiskUsage { data_bytes, spare_bytes, ..DiskUsage::default() }.shard_room_and_excess()
+        let space = DiskUsage { data_bytes, spare_bytes, ..DiskUsage::default() }.shard_space(1);
+        (space.room_bytes, space.excess_bytes)
     };
     assert_eq!([at(300, 700), at(800, 200), at(900, 100), at(950, 50)], [(500, 0), (0, 0), (0, 0), (0, 100)]);
     assert_eq!(at(300, -1000), (0, 300), "another program has filled the disk");

@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const STEP_BYTES_MAX: u64 = 1 << 30;
 const STEP_SHARDS_MAX: usize = 128;
 /// How long a shard stays after its move, as a multiple of `rebalance-pause`.
-const SHARD_COOLDOWN_FACTOR: u32 = 10;
+const SHARD_COOLDOWN_FACTOR: u32 = 4;
 /// How long the status outlives its measurements, unless shards are moving.
 const STATUS_MAX_AGE: Duration = Duration::from_secs(20);
 /// The most hot shards that the status names.
@@ -104,9 +104,8 @@ impl Rebalancer {
         self.planned_at = Some(Instant::now());
         self.status = Status { hot_shards: hot_shards(&measured, &config.shards), ..Status::default() };
         let lasted = self.imbalances.observe(&measured.plan.moves, &measured.groups);
-        if let Some(wanted) = &measured.without_target {
-            let cause = describe_cause(wanted, &measured.groups);
-            self.status.description = format!("{cause}, but no other group has CPU and disk space to spare");
+        if let Some((wanted, obstacle)) = &measured.prevented {
+            self.status.description = format!("{}, but {obstacle}", describe_cause(wanted, &measured.groups));
         }
         let Some(first) = measured.plan.moves.first() else { return };
         let cause = describe_cause(first, &measured.groups);
@@ -174,7 +173,7 @@ impl Imbalances {
         let observe = |planned: &PlannedMove| {
             let traffic = groups[&planned.from].milli_cost;
             // After a burst, the average decays slowly and stays just as uneven.
-            let has_ended = |peak: u64| planned.reason == Reason::Traffic && traffic < peak / 2;
+            let has_ended = |peak: u64| planned.reason == Reason::Traffic && traffic < peak / 4 * 3;
             let key = (planned.reason, planned.from);
             let earlier = self.0.get(&key).copied().filter(|(_, peak)| !has_ended(*peak));
             let (since, peak) = earlier.unwrap_or((Instant::now(), 0));
@@ -235,7 +234,11 @@ fn hot_shards(measured: &MeasuredPlan, owners: &[u64]) -> Vec<HotShard> {
         let traffic_percent = percent_of(rebalance::traffic(load), all);
         HotShard { shard, gid: owners[shard as usize], milli_ops: load.milli_ops, traffic_percent }
     };
-    measured.plan.hot_shards.iter().take(HOT_SHARDS_MAX).map(describe).collect()
+    // While moves can still relieve a shard's group, there is nothing for the operator to do.
+    let relieved: BTreeSet<u64> =
+        measured.plan.moves.iter().filter(|it| it.reason == Reason::Traffic).map(|it| it.from).collect();
+    let hot = measured.plan.hot_shards.iter().map(describe).filter(|hot| !relieved.contains(&hot.gid));
+    hot.take(HOT_SHARDS_MAX).collect()
 }
 
 fn percent_of(part: u64, all: impl Iterator<Item = u64>) -> u32 {
@@ -255,7 +258,7 @@ mod tests {
     async fn imbalance_must_last_in_one_group_and_not_fade() {
         let mut imbalances = Imbalances::default();
         let mut lasted = Vec::new();
-        for (from, milli_cost) in [(1, 800), (1, 1000), (1, 700), (1, 490), (1, 400), (2, 400), (1, 400)] {
+        for (from, milli_cost) in [(1, 800), (1, 1000), (1, 800), (1, 700), (1, 600), (2, 400), (1, 400)] {
             let planned = PlannedMove { shard: 0, from, to: 3, reason: Reason::Traffic };
             let in_return = PlannedMove { shard: 1, from: 3, to: from, reason: Reason::Size };
             let load = GroupLoad { milli_cost, ..GroupLoad::default() };

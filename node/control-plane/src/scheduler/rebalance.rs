@@ -14,7 +14,7 @@ use flotilla_proto::ctrl_v1::{
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::GroupState;
 use flotilla_shardctrler::api::settings::REBALANCE_TOLERANCE_PERCENT_DEFAULT;
-use flotilla_shardctrler::load_balance::{self, BalancePlan, Capacity, ShardUsage, Tolerance};
+use flotilla_shardctrler::load_balance::{self, BalancePlan, Capacity, ShardUsage, Space, Tolerance};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -127,8 +127,9 @@ pub(super) struct MeasuredPlan {
     /// The sum of those loads for each `Live` group, by gid.
     pub groups: BTreeMap<u64, GroupLoad>,
     pub plan: BalancePlan,
-    /// If the plan is empty only because the other groups lack CPU or space, the first move that is left out.
-    pub without_target: Option<load_balance::PlannedMove>,
+    /// If the plan is empty only because of pins or of the groups' capacity, a move that would help and what
+    /// prevents it.
+    pub prevented: Option<(load_balance::PlannedMove, &'static str)>,
 }
 
 /// Returns the tolerance of automatic moves.
@@ -180,17 +181,24 @@ pub(super) fn measure_and_plan(
     }
     let mut capacities = capacities(&scheduler.liveness, machine);
     let plan = load_balance::plan(&shards, &capacities, tolerance);
-    let mut without_target = None;
+    let mut prevented = None;
     if plan.moves.is_empty()
         && plan.before.heaviest > tolerance.percent.saturating_add(100).saturating_mul(10)
     {
-        capacities.values_mut().for_each(|capacity| *capacity = Capacity::UNLIMITED);
-        without_target = load_balance::plan(&shards, &capacities, tolerance).moves.first().copied();
+        capacities.values_mut().for_each(|capacity| *capacity = Capacity::default());
+        let first_move =
+            |shards: &[_]| load_balance::plan(shards, &capacities, tolerance).moves.first().copied();
+        prevented = first_move(&shards).map(|it| (it, "no other group has CPU and disk space to spare"));
+        if prevented.is_none() && machine.pinned_shards().next().is_some() {
+            shards.iter_mut().zip(0..).for_each(|(usage, shard)| usage.is_fixed = is_excluded(shard));
+            let obstacle = "its shards are pinned: see flotilla ctl query and flotilla ctl move --release";
+            prevented = first_move(&shards).map(|it| (it, obstacle));
+        }
     }
-    Ok(MeasuredPlan { loads, groups, plan, without_target })
+    Ok(MeasuredPlan { loads, groups, plan, prevented })
 }
 
-/// Returns what the nodes of each `Live` group can bear. The groups on a node share its space equally.
+/// Returns what the nodes of each `Live` group can bear.
 fn capacities(liveness: &Liveness, machine: &ShardCtrler) -> BTreeMap<u64, Capacity> {
     let mut groups_on_node = BTreeMap::<u64, u64>::new();
     for replica in machine.live_groups().flat_map(|group| &group.replicas) {
@@ -199,14 +207,12 @@ fn capacities(liveness: &Liveness, machine: &ShardCtrler) -> BTreeMap<u64, Capac
     let capacity = |group: &GroupRecord| {
         let leader = liveness.leader(group).and_then(|node| liveness.usage(node));
         let is_overloaded = leader.is_some_and(|usage| usage.cpu_percent >= OVERLOADED_CPU_PERCENT);
-        let mut capacity = Capacity { is_overloaded, ..Capacity::UNLIMITED };
-        for node in group.replicas.iter().map(|replica| replica.node) {
-            let unknown = (if liveness.is_disk_low(node) { 0 } else { u64::MAX }, 0);
-            let (room, excess) = liveness.disk_totals(node).map_or(unknown, |it| it.shard_room_and_excess());
-            capacity.room_bytes = capacity.room_bytes.min(room / groups_on_node[&node]);
-            capacity.excess_bytes = capacity.excess_bytes.max(excess / groups_on_node[&node]);
-        }
-        (group.gid, capacity)
+        let space = |node: u64| match liveness.disk_totals(node) {
+            Some(disk) => Some((node, disk.shard_space(groups_on_node[&node]))),
+            None => liveness.is_disk_low(node).then_some((node, Space::default())),
+        };
+        let nodes = group.replicas.iter().filter_map(|replica| space(replica.node)).collect();
+        (group.gid, Capacity { nodes, is_overloaded })
     };
     machine.live_groups().map(capacity).collect()
 }

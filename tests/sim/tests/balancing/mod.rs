@@ -155,6 +155,7 @@ fn shards_that_an_operator_moved_stay_until_released() {
         assert_eq!(cluster.moves_in(Duration::ZERO).await, hot);
         cluster.read(&hot, 1);
         cluster.assert_nothing_moves(REACTION_TIME).await;
+        assert!(cluster.status().await.shard_balancing.contains("its shards are pinned"));
         for shard in &hot {
             admin.release_shard(ShardId(*shard)).await.expect("a release");
         }
@@ -234,5 +235,25 @@ fn controller_failover_during_the_moves_adds_none() {
         cluster.world.start(leader);
         cluster.assert_spreads(&hot, 2).await;
         cluster.assert_nothing_moves(REACTION_TIME).await;
+    });
+}
+
+#[test]
+fn shards_leave_a_full_disk_if_its_replica_cannot() {
+    let plan = scripted::plan(4, 4, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 4])]);
+    let settings = NodeSettings { replica_changes_max: 0, ..NodeSettings::default() };
+    scripted::with_cluster(SimPlan { settings, ..plan }, async |world, client| {
+        client.admin().configure("auto-rebalance", "1").await.expect("the setting exists");
+        let keys = || (0..4).map(|shard| key_in_shard("key", shard, 4));
+        for key in keys() {
+            client.put(key, vec![7; 10_000]).await.expect("a write");
+        }
+        world.host(4).disk.fill(100 * 1024);
+        sleep(REACTION_TIME).await;
+        let config = client.admin().query(None).await.expect("a config").config.expect("a config");
+        assert_eq!(config.shards, [1; 4]);
+        for key in keys() {
+            client.put(key, "value").await.expect("a write to a group with space");
+        }
     });
 }

@@ -315,7 +315,10 @@ async fn rebalance_plan_moves_shards_off_a_hot_group() {
         "the plan reflects the read load",
         Duration::from_secs(60),
         async || {
-            assert_get_all(&client, &hot).await;
+            // Light traffic moves nothing, so the reads must outweigh the pauses between these checks.
+            for _ in 0..50 {
+                assert_get_all(&client, &hot).await;
+            }
             let run = cluster.flotilla(&["--json", "ctl", "rebalance", "--dry-run"]).await;
             let plan = if run.exit_code == 0 { run.json() } else { return Err(run.stderr) };
             let ops = |index: usize| plan["groups"][index]["ops_per_s"].as_f64().unwrap_or(0.0);
