@@ -100,7 +100,7 @@ pub use log::latency::LogLatency;
 pub use log::writer::LogWriterMode;
 pub use metrics::{DatabaseStats, DiskStats, StoreMetrics};
 pub use scrub::Scrubber;
-pub use space::{DiskPressure, DiskSpace, SpaceLimits, SpaceReport};
+pub use space::{DiskPressure, DiskSpace, SpaceLimits, SpaceReport, TRANSIENT_PRESSURE};
 pub use state::engine::{DataEngine, EngineHints};
 pub use state::export_checkpoint::ExportCheckpoint;
 pub use state::slice::Slice;

@@ -34,6 +34,10 @@ use crate::blocking::blocking;
 use crate::disk::Disk;
 use crate::files::{FileSystem, FileSystemSpace, OpenMode};
 
+/// For how long a shortage of space may be due to the temporary files of a flush or a compaction, which take
+/// a large part of a small disk.
+pub const TRANSIENT_PRESSURE: Duration = Duration::from_secs(3);
+
 const BALLAST_FILE: &str = "reserve";
 /// The largest automatic ballast. It covers the recovery of the log's unflushed memtables.
 const BALLAST_BYTES_MAX: u64 = 128 << 20;
@@ -330,8 +334,8 @@ impl DiskSpace {
 /// Returns the most that the log's memtables may take on the file system of `dir`. A replica's snapshot
 /// interval is at most a quarter of that.
 ///
-/// A write is stored up to three times until the next snapshot: in the log's WAL, in its SSTs and in the data.
-/// With the usual sizes, that would fill a small disk, and leave no space for the flushes that free it.
+/// A write is stored up to three times until the next snapshot: in the log's WAL, in its SSTs and in the
+/// data. With the usual sizes, that would fill a small disk, and leave no space for the flushes that free it.
 pub(crate) fn log_buffer_bytes_max(files: &dyn FileSystem, dir: &Path) -> usize {
     let total = files.space(dir).map_or(0, |space| space.total_bytes);
     let share = usize::try_from(total / 32).ok().filter(|_| total > 0);

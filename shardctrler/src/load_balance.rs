@@ -345,8 +345,8 @@ impl<'a> Planner<'a> {
         self.groups[&gid].capacity.is_overloaded
     }
 
-    /// Returns the bytes that may still move from `source` to `target`. Shards that leave the target free their
-    /// space only later.
+    /// Returns the bytes that may still move from `source` to `target`. Shards that leave the target free
+    /// their space only later.
     fn room(&self, reason: Reason, source: u64, target: u64) -> u64 {
         let source = &self.groups[&source].capacity;
         let target = &self.groups[&target];

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 use super::Group;
 use crate::blocking::blocking;
 use crate::error::{StoreError, engine_error_kind};
-use crate::space::DiskPressure;
+use crate::space::{DiskPressure, TRANSIENT_PRESSURE};
 use crate::state::manual_compaction::SLICE_BYTES;
 
 /// A replica is quiet if it appended less than this between two calls of [`Group::reclaim_space`].
@@ -56,16 +56,18 @@ const GROWTH_DIVISOR: u64 = 4;
 /// The shortest time between two stops of a replica whose compactions keep running out of space.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The other members whose disk is under pressure, as of their latest replies.
+/// The other members whose disk is under pressure, as of their latest replies, and since when.
 #[derive(Default)]
-pub(crate) struct PeerDisks(Mutex<BTreeMap<MemberId, DiskPressure>>);
+pub(crate) struct PeerDisks(Mutex<BTreeMap<MemberId, (DiskPressure, Instant)>>);
 
 impl PeerDisks {
     pub fn record(&self, member: MemberId, pressure: DiskPressure) {
-        match pressure {
-            DiskPressure::None => self.0.lock().remove(&member),
-            _ => self.0.lock().insert(member, pressure),
-        };
+        let mut peers = self.0.lock();
+        if pressure == DiskPressure::None {
+            peers.remove(&member);
+        } else if peers.get(&member).is_none_or(|(known, _)| *known != pressure) {
+            peers.insert(member, (pressure, Instant::now()));
+        }
     }
 }
 
@@ -133,18 +135,30 @@ impl<M: StateMachine> Group<M> {
     /// Returns a node of the group whose disk is under at least `pressure`: this one, or on the leader any
     /// member that responds.
     pub fn node_under_disk_pressure(&self, pressure: DiskPressure) -> Option<NodeId> {
-        if self.store().space().pressure() >= pressure {
+        self.node_under_pressure_for(pressure, Duration::ZERO)
+    }
+
+    /// Returns a node of the group whose disk has been full for [`TRANSIENT_PRESSURE`].
+    pub fn node_with_lasting_full_disk(&self) -> Option<NodeId> {
+        self.node_under_pressure_for(DiskPressure::Full, TRANSIENT_PRESSURE)
+    }
+
+    fn node_under_pressure_for(&self, pressure: DiskPressure, duration: Duration) -> Option<NodeId> {
+        let space = self.store().space();
+        if space.pressure() >= pressure && space.pressure_age() >= duration {
             return Some(self.store().identity().node);
         }
         let peers = &self.inner.peers.disks.0;
-        if peers.lock().values().all(|reported| *reported < pressure) {
+        if peers.lock().values().all(|(reported, _)| *reported < pressure) {
             return None;
         }
         let active = self.active_members(self.member_timeout());
         let members = self.members();
         let mut peers = peers.lock();
         peers.retain(|member, _| active.contains(member));
-        let mut short = peers.iter().filter(|(_, reported)| **reported >= pressure);
+        let mut short = peers
+            .iter()
+            .filter(|(_, (reported, since))| *reported >= pressure && since.elapsed() >= duration);
         short.find_map(|(member, _)| Some(members.voters.get(member).or(members.learners.get(member))?.node))
     }
 

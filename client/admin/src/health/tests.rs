@@ -511,7 +511,7 @@ fn failing_disks_are_critical() {
     node(&mut view, 2).disk_status =
         Some(DiskStatus { state, state_ms, stalled_ms, refused_snapshot_bytes, scrub, ..Default::default() });
     let expected = [
-        (DiskFull, "drain 2"),
+        (DiskFull, "or add a node"),
         (DiskStalled, "node 2"),
         (DataCorrupt, "an SST"),
         (SnapshotRefused, "1.0 MiB"),
@@ -599,7 +599,7 @@ fn drain_is_suggested_only_if_the_controller_would_accept_it() {
     assert!(!health.problems[0].next_step.contains("ctl drain"));
 
     view.registry.nodes[3].drained = false;
-    node(&mut view, 2).disk_status = Some(DiskStatus { state: "full".into(), ..Default::default() });
+    node(&mut view, 2).disk_status = Some(DiskStatus { write_median_ms: Some(500), ..Default::default() });
     let drains = |view: &_| assess(view).problems.iter().filter(|it| it.next_step.contains("drain")).count();
     assert_eq!(drains(&view), 2);
     (1..=2).for_each(|id| lose_quorum(replica(&mut view, id, 0), &[], 20_000));

@@ -1,13 +1,13 @@
 //! Sends this node's heartbeat, with the state of its replicas, to the leader of the controller.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_node_data::NodeContext;
 use flotilla_node_data::replica::HostedReplica;
 use flotilla_proto::ctrl_v1::{NodeHeartbeat, NodeUsage, node_heartbeat};
-use flotilla_raft_store::{DiskPressure, Group, ReplicaId, StallCause, blocking};
+use flotilla_raft_store::{DiskPressure, Group, ReplicaId, StallCause, TRANSIENT_PRESSURE, blocking};
 use flotilla_types::{NodeId, StateMachine, cluster_version};
 use parking_lot::Mutex;
 use tokio::time::{sleep_until, timeout_at};
@@ -19,6 +19,8 @@ use super::slow_nodes::{self, Backoff};
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the sizes of the replicas are measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of measurements in a [`DiskHistory`].
+const MEASUREMENTS_MAX: usize = 4;
 /// The spare space that a node reports if its file system has no known size.
 const UNKNOWN_SPARE_BYTES: i64 = 1 << 50;
 
@@ -28,24 +30,52 @@ pub struct HeartbeatSender {
     context: Arc<NodeContext>,
     /// Receives the heartbeat directly while this node leads the controller.
     liveness: Liveness,
-    /// The latest result of [`measure_replicas`].
-    replica_bytes: Arc<Mutex<BTreeMap<u64, u64>>>,
+    disk: Arc<Mutex<DiskHistory>>,
+}
+
+/// The latest results of [`measure_replicas`] and [`spare_bytes`], oldest first.
+///
+/// A compaction can double a replica for some seconds. The node reports its lowest recent use of space, or
+/// replicas would leave a small disk during each compaction and return after it.
+#[derive(Default)]
+struct DiskHistory(VecDeque<(BTreeMap<u64, u64>, i64)>);
+
+impl DiskHistory {
+    fn record(&mut self, replica_bytes: BTreeMap<u64, u64>, spare_bytes: i64) {
+        if self.0.len() == MEASUREMENTS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back((replica_bytes, spare_bytes));
+    }
+
+    /// Returns the lowest size of each replica in the latest measurement.
+    fn replica_bytes(&self) -> BTreeMap<u64, u64> {
+        let lowest = |gid: &u64| Some((*gid, *self.0.iter().filter_map(|(sizes, _)| sizes.get(gid)).min()?));
+        self.0.back().into_iter().flat_map(|(latest, _)| latest.keys()).filter_map(lowest).collect()
+    }
+
+    /// Returns the highest spare space, including the `current` one.
+    fn spare_bytes(&self, current: i64) -> i64 {
+        self.0.iter().map(|(_, spare_bytes)| *spare_bytes).fold(current, i64::max)
+    }
 }
 
 impl HeartbeatSender {
     pub fn new(context: Arc<NodeContext>, liveness: Liveness) -> Self {
-        Self { context, liveness, replica_bytes: Arc::default() }
+        Self { context, liveness, disk: Arc::default() }
     }
 
     /// Runs until the node stops.
     pub async fn run(self) {
-        let Self { context, replica_bytes, .. } = self.clone();
+        let Self { context, disk, .. } = self.clone();
         // This has its own task, so that a slow disk cannot delay a heartbeat.
         let measure = async move {
             loop {
                 // One blocking section covers all replicas, so that none costs a thread switch.
                 let measured = blocking(|| measure_replicas(&context));
-                *replica_bytes.lock() = measured;
+                // The space may not have been measured yet.
+                let spare = context.store.space().report().map_or(i64::MIN, |_| spare_bytes(&context));
+                disk.lock().record(measured, spare);
                 sleep_until(context.store.aligned_deadline(MEASURE_INTERVAL)).await;
             }
         };
@@ -93,7 +123,8 @@ impl HeartbeatSender {
             HostedReplica::Shards(group) => group_heartbeat(id, &group),
         });
         let space = self.context.store.space();
-        let usage = self.usage();
+        let replica_bytes = self.disk.lock().replica_bytes();
+        let usage = self.usage(replica_bytes.values().sum());
         NodeHeartbeat {
             node: self.context.identity.node.get(),
             disk: self.context.identity.disk.get(),
@@ -106,22 +137,29 @@ impl HeartbeatSender {
             stopped_gids: replicas.errors().keys().map(|gid| gid.get()).collect(),
             diverged_gids: replicas.diverged_gids(),
             usage,
-            replica_bytes: usage.map(|_| self.replica_bytes.lock().clone()).unwrap_or_default(),
+            replica_bytes: usage.map(|_| replica_bytes).unwrap_or_default(),
         }
     }
 
     /// Returns `None` while the controller's leader may run a release that would refuse the field.
-    fn usage(&self) -> Option<NodeUsage> {
+    fn usage(&self, data_bytes: u64) -> Option<NodeUsage> {
         let is_known = self.context.topology.current().config.cluster_version >= cluster_version::SECOND;
         let cpu_percent = self.context.cpu.percent().unwrap_or(0);
-        let data_bytes = self.replica_bytes.lock().values().sum();
-        let spare_bytes = self.context.store.space().report().map_or(UNKNOWN_SPARE_BYTES, |report| {
-            0_i64
-                .saturating_add_unsigned(report.headroom_bytes())
-                .saturating_sub_unsigned(report.shortfall_bytes())
-        });
+        let space = self.context.store.space();
+        let current = spare_bytes(&self.context);
+        let is_short = space.pressure() != DiskPressure::None && space.pressure_age() >= TRANSIENT_PRESSURE;
+        let spare_bytes = if is_short { current } else { self.disk.lock().spare_bytes(current) };
         is_known.then_some(NodeUsage { cpu_percent, data_bytes, spare_bytes })
     }
+}
+
+/// Returns the free space above the watermark at which the disk is low, which is negative below it.
+fn spare_bytes(context: &NodeContext) -> i64 {
+    context.store.space().report().map_or(UNKNOWN_SPARE_BYTES, |report| {
+        0_i64
+            .saturating_add_unsigned(report.headroom_bytes())
+            .saturating_sub_unsigned(report.shortfall_bytes())
+    })
 }
 
 /// Returns the disk space of each replica, by gid: its files, and a share of the Raft log by its size. Other
@@ -171,5 +209,23 @@ fn group_heartbeat<M: StateMachine>(id: ReplicaId, group: &Group<M>) -> node_hea
         lags: lags.collect(),
         catching_up_member: group.is_catching_up_member(),
         ..follower
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn temporary_files_are_not_reported_but_growth_is() {
+        let mut history = DiskHistory::default();
+        let mut reported = Vec::new();
+        for bytes in [50_u8, 100, 52, 60, 70, 80, 90] {
+            history.record([(1, bytes.into())].into(), 100 - i64::from(bytes));
+            reported.push((history.replica_bytes()[&1], history.spare_bytes(0)));
+        }
+        assert_eq!(reported, [(50, 50), (50, 50), (50, 50), (50, 50), (52, 48), (52, 48), (60, 40)]);
+        history.record([(2, 7)].into(), 93);
+        assert_eq!(history.replica_bytes(), [(2, 7)].into(), "replica 1 has left");
     }
 }

@@ -12,8 +12,8 @@
 //!
 //! Reads, deletes, expiry and the controller's commands are never refused. Writes that lead to a removal but
 //! take space first, such as a new TTL or the delivery of a stream's entry, are refused only once the replica
-//! has used up its [allowance](Group::may_grow_on_full_disk). If a compaction will renew that, as it does after
-//! new TTLs, the refusal is `OVERLOADED`, so that clients retry.
+//! has used up its [allowance](Group::may_grow_on_full_disk). If a compaction will renew that, as it does
+//! after new TTLs, the refusal is `OVERLOADED`, so that clients retry.
 
 mod scrub;
 pub mod stall;
@@ -272,7 +272,7 @@ pub fn op_refusal(group: &Group<ShardKv>, disk_full: &Reply, shard: ShardId, op:
     if !op.may_grow() || group.may_grow_on_full_disk() {
         return None;
     }
-    let code = if group.has_dead_growth() { Code::Overloaded } else { Code::DiskFull };
+    let code = if group.has_dead_growth() { Code::Overloaded } else { disk_full.code() };
     Some(Reply { code: code.into(), ..disk_full.clone() })
 }
 
@@ -287,13 +287,17 @@ pub fn txn_refusal(group: &Group<ShardKv>, part: &Txn, shards: u32) -> Option<Re
 }
 
 /// Returns the refusal of a client's write that adds data, if this replica leads a group with a full disk.
+/// While the shortage may be transient, the refusal is `OVERLOADED`, so that clients retry.
 pub fn write_refusal(group: &Group<ShardKv>) -> Option<Reply> {
-    let node = group.node_under_disk_pressure(DiskPressure::Full)?;
+    let (code, node) = match group.node_with_lasting_full_disk() {
+        Some(node) => (Code::DiskFull, node),
+        None => (Code::Overloaded, group.node_under_disk_pressure(DiskPressure::Full)?),
+    };
     let message = format!(
         "the disk of node {node} is nearly full (below disk-free-bytes-min, or short of inodes), so writes \
          that add data are refused: delete keys or free space on that disk; flotilla status shows how much"
     );
-    refusal(group, message)
+    refusal(group, message).map(|refusal| Reply { code: code.into(), ..refusal })
 }
 
 /// Returns the refusal of a shard's chunk or a restore's batch, if this replica leads a group with a disk

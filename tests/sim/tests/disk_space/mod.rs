@@ -182,6 +182,19 @@ fn full_disk_ends_the_retention_of_events_only_if_they_take_much_space() {
 }
 
 #[test]
+fn brief_shortage_of_space_only_delays_a_write() {
+    simulate(NodeSettings::default(), async |world, client| {
+        let node = follower(&world);
+        world.host(node).disk.fill(100 * KIB);
+        sleep(Duration::from_millis(1500)).await;
+        let mut put = Box::pin(client.put("key", "value"));
+        assert!(tokio::time::timeout(Duration::from_secs(1), &mut put).await.is_err(), "the write waits");
+        world.heal_disk(node);
+        put.await.expect("a write");
+    });
+}
+
+#[test]
 fn ballast_lets_nodes_restart_on_disks_filled_to_the_last_byte() {
     for (disk_reserve_bytes, restarts) in [(0, true), (1, false)] {
         simulate(NodeSettings { disk_reserve_bytes, ..NodeSettings::default() }, async |world, client| {

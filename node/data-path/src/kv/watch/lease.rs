@@ -7,7 +7,7 @@ use std::time::Duration;
 use flotilla_proto::kv_v1::command::{Kind, Tick};
 use flotilla_proto::kv_v1::feed::{FeedPosition, RenewFeeds};
 use flotilla_proto::kv_v1::{Command, Reply};
-use flotilla_raft_store::{DiskPressure, Group};
+use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::ShardId;
 use futures::future::OptionFuture;
@@ -87,7 +87,7 @@ pub async fn end_lapsed_feeds(context: Arc<NodeContext>) {
 
 /// Returns the watched shards with events, if this replica leads and the events must make way on a full disk.
 fn oversized_feeds(group: &Group<ShardKv>) -> Vec<u32> {
-    if !group.is_leader() || group.node_under_disk_pressure(DiskPressure::Full).is_none() {
+    if !group.is_leader() || group.node_with_lasting_full_disk().is_none() {
         return Vec::new();
     }
     let machine = group.machine();
