@@ -290,6 +290,8 @@ mod root {
                 }
                 // It fills the disk for good, so that only the ballast is left.
                 3 => disk.fill(),
+                // It keeps the disk full. Otherwise the deletes alone may end that, and the events then stay.
+                4 => disk.leave_free(20 * MIB),
                 // A new TTL rewrites the value, so compactions must keep up with the requests.
                 0 if round == 5 => {
                     for number in 0..client.count("late/").await.expect("a count") {
