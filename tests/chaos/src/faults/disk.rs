@@ -140,9 +140,13 @@ async fn inject_sync_fault(
     if severity == Severity::Fatal {
         ctx.nodes.allow_exit(node);
     }
+    let spec = &ctx.nodes.node(node)?.spec;
+    // An observer expects the log to fail. If a snapshot failed first, nothing might write to the log any
+    // more.
+    let is_log_only = severity == Severity::Fatal && ctx.is_observed();
+    let paths = if is_log_only { paths_under(&spec.data.join("log")) } else { Vec::new() };
     let tracer =
-        Tracer::attach(pid, SYNC_SYSCALLS, inject_spec, ctx.nodes.node(node)?.spec.dir.join("strace"))
-            .await?;
+        Tracer::attach_to_paths(pid, SYNC_SYSCALLS, &paths, inject_spec, spec.dir.join("strace")).await?;
     let hits = ctx.hold_fault(hold, async || Ok(tracer.injected_count())).await;
     let calls = tracer.detach().await?.max(hits?);
     if severity == Severity::Fatal {
