@@ -231,8 +231,8 @@ groups:
         annotations:
           summary: The disk of {{ $labels.instance }} is full, so its groups refuse writes that add data.
           runbook: >-
-            `flotilla status` says how much space to free. Free or add space, delete keys and run
-            `flotilla ctl compact`, or drain the node. Writes resume by themselves.
+            `flotilla status` says how much space to free. Free or add space, delete keys or add a node.
+            Writes resume by themselves.
 
       - alert: FlotillaDiskLow
         expr: flotilla_disk_state{state="low"} == 1
@@ -240,7 +240,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is short of disk space, and takes no shards, replicas or backups."
-          runbook: Free or add space, or drain the node, before its groups start to refuse writes.
+          runbook: Free or add space, or add a node, before its groups start to refuse writes.
 
       - alert: FlotillaDiskFillingUp
         expr: |

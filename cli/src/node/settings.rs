@@ -45,7 +45,7 @@ pub struct SettingFlags {
     /// more writes into it, from 0 (disabled) to 100ms. Multiplied by the number of waiting groups, up to 8
     #[arg(long = "linger", env = "FLOTILLA_LINGER", value_name = "DURATION")]
     linger_ms: Option<Millis>,
-    /// Size of new Raft log entries that triggers a snapshot and log compaction
+    /// Size of new Raft log entries that triggers a snapshot and log compaction; lower on a small disk
     #[arg(long, env = "FLOTILLA_SNAPSHOT_LOG_BYTES", value_name = "SIZE")]
     snapshot_log_bytes: Option<Size>,
     /// Size of the RocksDB block cache, which all replicas on this node share: at least 1MiB, or 0 for up to

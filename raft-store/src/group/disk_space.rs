@@ -170,6 +170,15 @@ impl<M: StateMachine> Group<M> {
         growth < self.growth_bytes_max()
     }
 
+    /// Returns whether [`Group::reclaim_space`] is about to renew that allowance by a compaction, and has the
+    /// space for it. May block on the disk.
+    pub fn will_renew_growth(&self) -> bool {
+        let (stored, dead) = self.stored_and_dead_bytes();
+        let needed = slice_needs_bytes(stored - dead).max(self.flush_bytes());
+        let report = self.store().space().report();
+        self.has_dead_growth() && report.is_none_or(|it| needed <= it.free_bytes + it.ballast_bytes)
+    }
+
     fn growth_bytes_max(&self) -> u64 {
         let watermark = self.store().space().report().map_or(u64::MAX, |report| report.free_bytes_min);
         watermark / GROWTH_DIVISOR / self.store().open_replica_count().max(1) as u64
@@ -231,8 +240,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Returns whether a disk of the group is full, and dead data takes half of the allowance for growth.
-    /// [`Group::reclaim_space`] then compacts the replica. May block on the disk.
-    pub fn has_dead_growth(&self) -> bool {
+    fn has_dead_growth(&self) -> bool {
         if self.node_under_disk_pressure(DiskPressure::Full).is_none() {
             self.inner.dead_data.lock().stored_when_full = None;
             return false;

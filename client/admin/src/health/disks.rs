@@ -31,7 +31,7 @@ fn free(disk: &DiskStatus) -> String {
     format!("{} of {} free", bytes(disk.free_bytes), bytes(disk.total_bytes))
 }
 
-/// It does not advise a drain, because the scheduler has already moved the replicas that fit elsewhere.
+/// It does not advise a drain, because the scheduler moves the replicas that fit elsewhere by itself.
 fn space(node: u64, disk: &DiskStatus, has_keys: bool) -> Option<Problem> {
     let free = free(disk);
     let minimum = bytes(disk.free_bytes_min);

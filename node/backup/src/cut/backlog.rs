@@ -39,7 +39,7 @@ pub async fn run(context: BackupContext) {
 async fn limit_backlog(group: &Group<ShardKv>, controller: &JobClient) {
     let machine = group.machine();
     let Some(mut limit) = machine.archives().map(|(_, archive)| archive.bytes_max).max() else { return };
-    if flotilla_node_data::disk::write_refusal(group).is_some() {
+    if group.node_with_lasting_full_disk().is_some() {
         limit = limit.min(FULL_DISK_BACKLOG_BYTES_MAX);
     }
     let served = machine.archives().filter(|(shard, _)| machine.serves(*shard));

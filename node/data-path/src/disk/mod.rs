@@ -272,7 +272,7 @@ pub fn op_refusal(group: &Group<ShardKv>, disk_full: &Reply, shard: ShardId, op:
     if !op.may_grow() || group.may_grow_on_full_disk() {
         return None;
     }
-    let code = if group.has_dead_growth() { Code::Overloaded } else { disk_full.code() };
+    let code = if group.will_renew_growth() { Code::Overloaded } else { disk_full.code() };
     Some(Reply { code: code.into(), ..disk_full.clone() })
 }
 
