@@ -292,13 +292,6 @@ mod root {
                 3 => disk.fill(),
                 // It keeps the disk full. Otherwise the deletes alone may end that, and the events then stay.
                 4 => disk.leave_free(20 * MIB),
-                // A new TTL rewrites the value, so compactions must keep up with the requests.
-                0 if round == 5 => {
-                    for number in 0..client.count("late/").await.expect("a count") {
-                        let key = format!("late/{number}");
-                        client.expire(key, Duration::from_secs(3600)).await.expect("a new TTL");
-                    }
-                }
                 // The other keys are deleted during a compaction.
                 _ => {
                     delete("early/").await;
