@@ -386,7 +386,7 @@ impl PlacementView<'_> {
         replacement.or_else(|| (cause == ChangeCause::Lost && can_roll_back).then_some(rollback))
     }
 
-    /// Gives up an incoming replica that has failed. A rollback deletes its partial copy at once, and the
+    /// Abandons an incoming replica that has failed. A rollback deletes its partial copy at once, and the
     /// next plan chooses another target. If the outgoing replica could not return, the change is redirected.
     fn abandon_target(&self, group: &GroupRecord, loads: &NodeLoads) -> Option<ChangeReplicas> {
         let change = group.change.as_ref()?;

@@ -207,7 +207,7 @@ fn repair_needs_room_and_prefers_the_emptier_disk() {
 }
 
 #[test]
-fn failed_target_is_given_up_unless_the_change_needs_it() {
+fn failed_target_is_abandoned_unless_the_change_needs_it() {
     let next = |cause: ChangeCause, zone_of_other: &str, source: Health| {
         let mut disks = Disks::new(&[900; 5], &[(1, &[1, 2, 3])]);
         let zoned = |(at, zone): (u64, &str)| NodeRecord { zone: zone.to_owned(), ..node(at) };

@@ -1,4 +1,4 @@
-//! Checks that nobody else moves a shard that an operator has pinned.
+//! Checks that no Join, Leave or rebalancing moves a shard that an operator has pinned.
 //!
 //! The operator pins the last shard, which a Join would move first, and the random admins leave it alone.
 

@@ -125,7 +125,7 @@ kinds! {
     CertificateExpiring "certificate_expiring" Warning true;
     /// A user holds nearly all of its share of a resource. Other users are still served.
     ShareExhausted "share_exhausted" Warning true;
-    /// One shard has so much traffic that no move can relieve its group.
+    /// One shard alone overloads its group, so no move can relieve that group.
     HotShard "hot_shard" Warning true;
     /// A node responds only through a relay.
     NodeRelayed "node_relayed" Warning true;

@@ -23,7 +23,7 @@ use crate::replica::HostedReplica;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of feeds of one group that are ended after one check.
 const ENDS_PER_CHECK_MAX: usize = 256;
-/// While one of its disks is full, a group gives up its events if they exceed the low watermark divided by
+/// While one of its disks is full, a group deletes its events if they exceed the low watermark divided by
 /// this, and [`FULL_DISK_EVENT_BYTES_MIN`].
 const FULL_DISK_EVENTS_DIVISOR: u64 = 64;
 const FULL_DISK_EVENT_BYTES_MIN: u64 = 1024 * 1024;
