@@ -289,9 +289,10 @@ pub fn txn_refusal(group: &Group<ShardKv>, part: &Txn, shards: u32) -> Option<Re
 /// Returns the refusal of a client's write that adds data, if this replica leads a group with a full disk.
 /// While the shortage may be transient, the refusal is `OVERLOADED`, so that clients retry.
 pub fn write_refusal(group: &Group<ShardKv>) -> Option<Reply> {
+    let full = group.node_under_disk_pressure(DiskPressure::Full)?;
     let (code, node) = match group.node_with_lasting_full_disk() {
         Some(node) => (Code::DiskFull, node),
-        None => (Code::Overloaded, group.node_under_disk_pressure(DiskPressure::Full)?),
+        None => (Code::Overloaded, full),
     };
     let message = format!(
         "the disk of node {node} is nearly full (below disk-free-bytes-min, or short of inodes), so writes \
