@@ -236,12 +236,18 @@ mod root {
     use super::*;
 
     /// Writes keys under `early/` and, three times as many, under `late/`, until the disk is full.
-    async fn load_until_refused(client: &Client) {
+    async fn load_until_refused(cluster: &Cluster, client: &Client) {
         let value = incompressible_value();
+        let count_stops = || cluster.node(1).log_text().matches("event=replica_stopped").count();
+        let mut stops = count_stops();
         for number in 0.. {
             let prefix = if number % 4 == 0 { "early" } else { "late" };
-            if let Err(error) = client.put(format!("{prefix}/{number}"), value.clone()).await {
-                return assert_eq!(error.kind(), ErrorKind::Refused(Code::DiskFull), "{error}");
+            match client.put(format!("{prefix}/{number}"), value.clone()).await {
+                Ok(_) => {}
+                // A flush without space stops the replica, which may have logged the write in flight. The
+                // refusal of its retry does not show whether it has, but the next write must get a plain one.
+                Err(error) if error.is_indeterminate() && count_stops() > stops => stops = count_stops(),
+                Err(error) => return assert_eq!(error.kind(), ErrorKind::Refused(Code::DiskFull), "{error}"),
             }
         }
     }
@@ -262,7 +268,7 @@ mod root {
             let marker = format!("round/{round}");
             match round % 5 {
                 // Another program fills the disk during writes to the log.
-                1 => drop(tokio::join!(load_until_refused(&client), async {
+                1 => drop(tokio::join!(load_until_refused(&cluster, &client), async {
                     sleep(Duration::from_millis(10 * round)).await;
                     disk.keep_full().await;
                     disk.leave_free(u64::MAX);
@@ -270,9 +276,9 @@ mod root {
                 // The events of a watcher hold a copy of each value.
                 4 => {
                     let _watch = Box::pin(client.watch(ScanRange::All, WatchOptions::default())).await;
-                    load_until_refused(&client).await;
+                    load_until_refused(&cluster, &client).await;
                 }
-                _ => load_until_refused(&client).await,
+                _ => load_until_refused(&cluster, &client).await,
             }
             match round % 5 {
                 // It fills the disk during a compaction, and then leaves less than the compaction's input.
