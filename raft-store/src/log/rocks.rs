@@ -1,5 +1,6 @@
 //! The log engine on RocksDB, with the WAL enabled. Sideloaded SSTs are stored as files beside the database.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -106,7 +107,7 @@ impl RocksLog {
         let mut options = options(jittered_write_buffer_bytes(mean), buffers as i32);
         limit_background_jobs(&mut options, memtable_bytes);
         open_files.apply(&mut options);
-        let db = open_with_retry(|| DB::open(&options, dir)).map_err(rocks_error_to_io)?;
+        let db = open_db(&options, dir)?;
         let has_entry = |sst_key: &[u8]| match LogKey::decode(sst_key) {
             Some(LogKey::Sst(replica, index, _)) => {
                 let entry = db.get(LogKey::Entry(replica, index).encode()).map_err(rocks_error_to_io)?;
@@ -192,6 +193,25 @@ impl RocksLog {
         }
         Ok(())
     }
+}
+
+/// Opens the database, whose recovery flushes what the WAL holds. If that runs out of space, it deletes the
+/// flushed files. RocksDB would keep them until an attempt succeeds, so each would take all that is freed.
+fn open_db(options: &Options, dir: &Path) -> io::Result<DB> {
+    let list_flushed = || -> io::Result<BTreeSet<String>> {
+        let names = OsFileSystem.list(dir)?.into_iter().map(|entry| entry.name);
+        Ok(names.filter(|name| name.ends_with(".sst") || name.ends_with(".blob")).collect())
+    };
+    let before = list_flushed()?;
+    let opened = open_with_retry(|| DB::open(options, dir)).map_err(rocks_error_to_io);
+    // One record of the MANIFEST adds all of the files, and a later step may be the one that has failed.
+    if opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull)
+        && let Ok(live) = DB::open_for_read_only(options, dir, false).and_then(|db| db.live_files())
+        && live.iter().all(|sst| before.contains(sst.name.trim_start_matches('/')))
+    {
+        list_flushed()?.difference(&before).try_for_each(|name| std::fs::remove_file(dir.join(name)))?;
+    }
+    opened
 }
 
 fn closed() -> io::Error {
@@ -300,7 +320,7 @@ impl LogEngine for RocksLog {
         let oldest_needed = property(&old, OLDEST_WAL_PROPERTY);
         drop(old);
         self.recycled_wals(oldest_needed)?.iter().try_for_each(std::fs::remove_file)?;
-        let (new, reopened) = match DB::open(&self.options, &self.dir).map_err(rocks_error_to_io) {
+        let (new, reopened) = match open_db(&self.options, &self.dir) {
             Ok(new) => (new, Ok(())),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                 let read_only = DB::open_for_read_only(&self.options, &self.dir, false);
@@ -334,8 +354,6 @@ impl LogEngine for RocksLog {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
     use crate::disk::{Disk, RocksDisk, RocksOptions};
 
@@ -390,5 +408,47 @@ mod tests {
         };
         let writes: BTreeSet<_> = (0..3).filter_map(writes_until_full).collect();
         assert_eq!(writes.len(), 3, "{writes:?}");
+    }
+
+    mod root {
+        use flotilla_test_support::small_disk::SmallDisk;
+
+        use super::*;
+        use crate::open_files::OpenFiles;
+
+        #[test]
+        fn log_keeps_its_writes_and_takes_no_space_while_it_cannot_be_reopened() {
+            const MIB: u64 = 1 << 20;
+            let dir = tempfile::tempdir().unwrap();
+            let disk = SmallDisk::mount(&dir.path().join("small"), 128 * MIB);
+            // Four memtables of 6 to 10 MiB wait for one flush, but a recovery writes an SST for each.
+            let open_files = OpenFiles::new(u32::MAX).take();
+            let path = disk.path.join("log");
+            let sideload_dir = SideloadDir::default();
+            let log =
+                RocksLog::open(&path, Fsync::Always, &sideload_dir, Arc::default(), 96 << 20, open_files)
+                    .unwrap();
+            let value = Bytes::from(vec![7; MIB as usize / 4]);
+            let write = |number: u32| {
+                let mut batch = WriteBatch::default();
+                batch.put(format!("key-{number}").into_bytes(), value.clone());
+                log.write(batch)
+            };
+            let has_all =
+                |count| (0..count).all(|n| log.get(format!("key-{n}").as_bytes()).unwrap().is_some());
+            (0..64).try_for_each(write).unwrap();
+            disk.fill();
+            let failed = (64..).find(|number| write(*number).is_err()).unwrap();
+
+            disk.leave_free(11 * MIB);
+            assert_eq!(log.reopen().unwrap_err().kind(), io::ErrorKind::StorageFull);
+            assert!(disk.free_bytes() > 10 * MIB, "{}", disk.free_bytes());
+            assert!(has_all(failed));
+
+            disk.leave_free(u64::MAX);
+            log.reopen().unwrap();
+            write(failed).unwrap();
+            assert!(has_all(failed + 1));
+        }
     }
 }

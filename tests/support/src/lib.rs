@@ -12,4 +12,5 @@ pub mod process;
 pub mod rpc_methods;
 pub mod s3;
 pub mod seaweed;
+pub mod small_disk;
 pub mod tools;

@@ -1,17 +1,16 @@
 //! Disks that fill up and empty again, and SSTs that are corrupted at rest.
 
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
 use flotilla_client::{Client, Code, ErrorKind, ScanRange, WatchOptions};
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, ClusterBuilder, eventually};
 use flotilla_e2e::raw_requests;
-use flotilla_test_support::tools;
+use flotilla_test_support::small_disk::SmallDisk;
 use rand::RngCore;
 use tokio::time::sleep;
 
@@ -58,85 +57,15 @@ fn file_bytes(dir: &Path) -> u64 {
     files(dir).iter().map(|(bytes, _)| bytes).sum()
 }
 
-/// A tmpfs in the mount namespace of a helper process, which exits when its input is closed.
-struct SmallDisk {
-    holder: Child,
-    /// The mount point, as seen from outside the namespace.
-    path: PathBuf,
-}
-
-impl SmallDisk {
-    fn mount(mount_point: &Path, bytes: u64) -> Self {
-        fs::create_dir(mount_point).expect("a mount point");
-        let script = format!("mount -t tmpfs -o size={bytes} tmpfs \"$0\" && echo mounted && read _");
-        let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-c", &script]).arg(mount_point);
-        let holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("unshare runs");
-        let path = PathBuf::from(format!("/proc/{}/root{}", holder.id(), mount_point.display()));
-        let mut disk = Self { holder, path };
-        let line = BufReader::new(disk.holder.stdout.take().expect("stdout is piped")).lines().next();
-        assert!(line.is_some(), "cannot mount a tmpfs; a container needs CAP_SYS_ADMIN for this test");
-        disk
-    }
-
-    /// Restarts a node with its data directory on this disk.
-    async fn adopt(&self, cluster: &Cluster, node: u64) {
-        let data_dir = cluster.node(node).data_dir();
-        cluster.stop(&[node]).await;
-        assert!(Command::new("mv").arg(&data_dir).arg(&self.path).status().expect("mv runs").success());
-        std::os::unix::fs::symlink(self.path.join("data"), &data_dir).expect("a symlink");
-        cluster.restart(&[node]);
-    }
-
-    fn free_bytes(&self) -> u64 {
-        let stat = rustix::fs::statvfs(&self.path).expect("statvfs");
-        stat.f_bavail * stat.f_frsize
-    }
-
-    /// Returns the file of another program.
-    fn foreign_file(&self) -> File {
-        File::options().create(true).append(true).open(self.path.join("foreign")).expect("a file")
-    }
-
-    /// Fills the disk to the last byte.
-    fn fill(&self) {
-        let mut file = self.foreign_file();
-        while file.write_all(&[1; 1 << 16]).is_ok() {}
-    }
-
-    /// Takes all space that becomes free, for a second.
-    async fn keep_full(&self) {
-        let started = Instant::now();
-        while started.elapsed() < Duration::from_secs(1) {
-            self.fill();
-            sleep(Duration::from_millis(1)).await;
-        }
-    }
-
-    /// Resizes the other program's file so that about `bytes` are free.
-    fn leave_free(&self, bytes: u64) {
-        let mut file = self.foreign_file();
-        let others_and_free = file.metadata().expect("its size").len() + self.free_bytes();
-        while self.free_bytes() > bytes && file.write_all(&[1; 1 << 16]).is_ok() {}
-        file.set_len(others_and_free.saturating_sub(bytes)).expect("a smaller file");
-    }
-
-    /// Waits until a flush or a compaction is writing, for at most three seconds.
-    async fn wait_for_output(&self) {
-        let started = Instant::now();
-        let mut most = 0;
-        while started.elapsed() < Duration::from_secs(3) && most < self.free_bytes() + 2 * MIB {
-            most = most.max(self.free_bytes());
-            sleep(Duration::from_millis(1)).await;
-        }
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // Waiting closes the helper's input first.
-        drop(self.holder.wait());
-    }
+/// Restarts node 1 with its data directory on a new disk of `bytes`.
+async fn move_to_small_disk(cluster: &Cluster, bytes: u64) -> SmallDisk {
+    let disk = SmallDisk::mount(&cluster.dir().join("small"), bytes);
+    let data_dir = cluster.node(1).data_dir();
+    cluster.stop(&[1]).await;
+    assert!(Command::new("mv").arg(&data_dir).arg(&disk.path).status().expect("mv runs").success());
+    std::os::unix::fs::symlink(disk.path.join("data"), &data_dir).expect("a symlink");
+    cluster.restart(&[1]);
+    disk
 }
 
 /// Overwrites a few bytes in the middle of the largest SST of a node's live databases.
@@ -254,13 +183,11 @@ mod root {
 
     #[tokio::test]
     async fn disk_is_filled_and_freed_twenty_times_without_a_restart() {
-        tools::require_root();
         // Writes stop when the node uses 72 MiB, and resume only below 36 MiB. An empty one uses about 20.
         let builder =
             single_node().setting("disk_reserve_bytes", 16 * MIB).setting("disk_free_bytes_min", 72 * MIB);
         let cluster = builder.start().await;
-        let disk = SmallDisk::mount(&cluster.dir().join("small"), 160 * MIB);
-        disk.adopt(&cluster, 1).await;
+        let disk = move_to_small_disk(&cluster, 160 * MIB).await;
         let client = cluster.client_with_timeout(WAIT_TIMEOUT).await;
         cluster.join(&client, &[(1, &[1])]).await;
         let delete = async |prefix: &'static str| client.delete_prefix(prefix).await.expect("a deletion");
@@ -321,11 +248,28 @@ mod root {
     }
 
     #[tokio::test]
+    async fn all_keys_of_a_full_disk_can_get_a_ttl() {
+        // The new TTLs rewrite twice as much as the node may grow by, so they need compactions.
+        let builder =
+            single_node().setting("disk_reserve_bytes", 32 * MIB).setting("disk_free_bytes_min", 32 * MIB);
+        let cluster = builder.start().await;
+        let disk = move_to_small_disk(&cluster, 160 * MIB).await;
+        let client = cluster.client_with_timeout(WAIT_TIMEOUT).await;
+        cluster.join(&client, &[(1, &[1])]).await;
+        load(&client, "key", 8).await;
+        cluster.flotilla(&["ctl", "compact"]).await.expect(0, &[]);
+        disk.leave_free(24 * MIB);
+        load_until_refused(&cluster, &client).await;
+        for key in keys("key", 8) {
+            assert!(client.expire(key, Duration::from_secs(3600)).await.expect("a new TTL").is_some());
+        }
+        cluster.finish().await;
+    }
+
+    #[tokio::test]
     async fn replicas_leave_one_full_disk_of_five() {
-        tools::require_root();
         let cluster = Cluster::builder().nodes(5).start().await;
-        let disk = SmallDisk::mount(&cluster.dir().join("small"), 256 * MIB);
-        disk.adopt(&cluster, 1).await;
+        let disk = move_to_small_disk(&cluster, 256 * MIB).await;
         let client = cluster.client().await;
         let groups: [(u64, &[u64]); 5] =
             [(1, &[1, 2, 3]), (2, &[2, 3, 4]), (3, &[3, 4, 5]), (4, &[4, 5, 1]), (5, &[5, 1, 2])];
@@ -351,12 +295,10 @@ mod root {
 
     #[tokio::test]
     async fn node_restarts_on_a_full_disk_and_resumes_after_deletes() {
-        tools::require_root();
         let builder =
             single_node().setting("disk_reserve_bytes", 32 * MIB).setting("disk_free_bytes_min", 16 * MIB);
         let cluster = builder.start().await;
-        let disk = SmallDisk::mount(&cluster.dir().join("small"), 320 * MIB);
-        disk.adopt(&cluster, 1).await;
+        let disk = move_to_small_disk(&cluster, 320 * MIB).await;
         let data_dir = cluster.node(1).data_dir();
         let client = cluster.client().await;
         cluster.join(&client, &[(1, &[1])]).await;
