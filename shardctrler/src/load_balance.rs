@@ -112,7 +112,8 @@ pub struct BalancePlan {
     pub before: LoadSpread,
     /// The spread after all moves.
     pub after: LoadSpread,
-    /// The shards that alone have more traffic than a group should, the busiest first.
+    /// The shards that alone have more traffic than a group should, or most of that of an overloaded group,
+    /// the busiest first.
     pub hot_shards: Vec<u32>,
 }
 
@@ -419,11 +420,16 @@ impl<'a> Planner<'a> {
 
     fn hot_shards(&self) -> Vec<u32> {
         let average = self.averages[TRAFFIC];
-        let limit = average.saturating_add(self.tolerance.above(TRAFFIC, average));
+        let limit = |gid: u64| {
+            let above_average = average.saturating_add(self.tolerance.above(TRAFFIC, average));
+            // A quiet group is not the cause, even if its leader's node has no CPU to spare.
+            let most = (self.groups[&gid].totals[TRAFFIC].max(average) / 2).max(self.tolerance.traffic_min);
+            if self.is_overloaded(gid) { above_average.min(most) } else { above_average }
+        };
         let traffic = |shard: &u32| self.values(*shard)[TRAFFIC];
         let owned = self.shards.iter().zip(0..).filter(|(usage, _)| self.groups.contains_key(&usage.owner));
-        let mut hot: Vec<u32> =
-            owned.map(|(_, shard)| shard).filter(|shard| traffic(shard) > limit).collect();
+        let hot = owned.filter(|(usage, shard)| traffic(shard) > limit(usage.owner));
+        let mut hot: Vec<u32> = hot.map(|(_, shard)| shard).collect();
         hot.sort_by_key(|shard| std::cmp::Reverse(traffic(shard)));
         hot
     }

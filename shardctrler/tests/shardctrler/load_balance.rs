@@ -188,6 +188,15 @@ fn shard_that_alone_overloads_its_group_is_named_and_moves_nothing() {
 }
 
 #[test]
+fn shard_that_saturates_its_leader_is_named_although_the_groups_are_even() {
+    let shards = shards(&[(1, 1, 4000, 100), (1, 1, 1000, 100), (2, 2, 2500, 100)]);
+    let mut groups = groups(2);
+    assert!(plan(&shards, &groups, TOLERANCE).hot_shards.is_empty());
+    groups.values_mut().for_each(|capacity| capacity.is_overloaded = true);
+    assert_eq!(plan(&shards, &groups, TOLERANCE).hot_shards, [0]);
+}
+
+#[test]
 fn warm_shards_leave_a_hot_one_that_fits_nowhere_else() {
     let mut shards = shards(&[(1, 1, 10_000, 0), (6, 1, 1000, 0), (5, 2, 1000, 0)]);
     assert_eq!(execute(&mut shards, &groups(2)).moves.len(), 5);
