@@ -45,7 +45,7 @@ pub struct LeaderTransfer {
 pub struct Speeds {
     /// The gid and the node of each replica that is much slower than another of its group.
     pub slow: BTreeSet<(u64, u64)>,
-    /// The nodes that were slow recently. They get leaders only from drained nodes.
+    /// The nodes that were or may be slow. They get leaders only from drained nodes.
     pub backing_off: BTreeSet<u64>,
 }
 

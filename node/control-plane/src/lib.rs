@@ -43,6 +43,7 @@ use crate::scheduler::{Scheduler, auto_rebalance, slow_nodes};
 pub struct ControlPlane {
     context: Arc<NodeContext>,
     scheduler: Scheduler,
+    heartbeats: HeartbeatSender,
     recovery: RecoveryDriver,
 }
 
@@ -52,8 +53,9 @@ impl ControlPlane {
         register::mark_if_unregistered(&context);
         let scheduler = Scheduler::new(context.clone());
         let liveness = scheduler.liveness.clone();
+        let heartbeats = HeartbeatSender::new(context.clone(), liveness.clone());
         let recovery = RecoveryDriver { backups: backups.clone(), liveness, blocker: Arc::default() };
-        Self { context, scheduler, recovery }
+        Self { context, scheduler, heartbeats, recovery }
     }
 
     /// Adds the gRPC services of the controller, of recoveries and of the bootstrap.
@@ -100,7 +102,7 @@ impl ControlPlane {
     /// Starts the background tasks.
     pub fn start(&self) {
         let context = self.context.clone();
-        context.spawn_essential("the heartbeat sender", Box::pin(self.heartbeats().run()));
+        context.spawn_essential("the heartbeat sender", Box::pin(self.heartbeats.clone().run()));
         context.spawn_essential("the link probe", Box::pin(slow_nodes::measure_links(context.clone())));
         let rebalancer = auto_rebalance::run(self.scheduler.clone(), context.replicas.clone());
         context.spawn_essential("the shard rebalancer", Box::pin(rebalancer));
@@ -127,11 +129,7 @@ impl ControlPlane {
 
     /// Sends a heartbeat to the controller's leader now.
     pub fn send_heartbeat(&self) -> BoxFuture<'static, ()> {
-        let heartbeats = self.heartbeats();
+        let heartbeats = self.heartbeats.clone();
         Box::pin(async move { heartbeats.send(&mut slow_nodes::Backoff::default()).await })
-    }
-
-    fn heartbeats(&self) -> HeartbeatSender {
-        HeartbeatSender::new(self.context.clone(), self.scheduler.liveness.clone())
     }
 }

@@ -94,13 +94,14 @@ impl LinkProbes {
         }
         let now = Instant::now();
         let mut results = self.small.lock();
-        results.links.insert(node, (now, delay));
+        // A link that is too congested for the probe must not lose its earlier result, and count as fast.
+        results.links.insert(node, (now, delay.or(previous)));
         if previous.zip(delay).is_some_and(|(previous, delay)| delay > 2 * previous + INCREASE_MAX) {
             results.slowed_at = Some(now);
         }
     }
 
-    /// Returns the duration of the latest small probe of each node that answered it.
+    /// Returns the duration of the latest small probe that each node has answered.
     pub fn delays(&self) -> BTreeMap<NodeId, Duration> {
         self.small.lock().links.iter().filter_map(|(node, (_, delay))| Some((*node, (*delay)?))).collect()
     }

@@ -71,8 +71,9 @@ impl LoadReports {
     }
 
     fn leader_cost(&self, group: &GroupRecord, shards: &[u64], owned: usize) -> Option<u64> {
+        // The controller's leader must not move for load, because its successor starts all waits again.
         if group.gid == 0 {
-            return Some(LEADER_MILLI_COST);
+            return Some(0);
         }
         let reports = self.0.lock();
         let reported = &reports.get(&group.gid).filter(|report| report.is_current_for(group))?.shards;
@@ -286,10 +287,6 @@ mod tests {
         assert_eq!(cost(), Some(u64::MAX));
         tokio::time::advance(REPORT_MAX_AGE).await;
         assert_eq!(cost(), None, "the report has expired");
-        assert_eq!(
-            reports.leader_costs(&[7, 8, 7])(&GroupRecord::default()),
-            Some(LEADER_MILLI_COST),
-            "the controller has only the fixed cost"
-        );
+        assert_eq!(reports.leader_costs(&[7, 8, 7])(&GroupRecord::default()), Some(0), "the controller");
     }
 }

@@ -67,13 +67,17 @@ pub(super) fn assess<'h>(
         let nodes = group.replicas.iter().map(|replica| replica.node).filter(|node| !is_drained(*node));
         let delays: Vec<_> = nodes.filter_map(|it| Some((it, delay_ms(group, it, &heartbeat)?))).collect();
         let Some(lowest) = delays.iter().map(|(_, delay)| *delay).min() else { continue };
-        let slow = delays.iter().filter(|(_, delay)| *delay >= 2 * lowest + SLOW_DISK_MS_MIN);
-        let slow = slow.filter(|(node, _)| !was_busy(*node));
-        speeds.slow.extend(slow.map(|(node, _)| (group.gid, *node)));
+        for (node, _) in delays.into_iter().filter(|(_, delay)| *delay >= 2 * lowest + SLOW_DISK_MS_MIN) {
+            // A busy node may only seem slow. It keeps its leaders, but gets no others.
+            match was_busy(node) {
+                true => speeds.backing_off.insert(node),
+                false => speeds.slow.insert((group.gid, node)),
+            };
+        }
     }
     let is_backing_off =
         |node: &u64| heartbeat(*node).and_then(|it| it.delays.as_ref()).is_some_and(|it| it.backing_off);
-    speeds.backing_off = registry.nodes.iter().map(|record| record.node).filter(is_backing_off).collect();
+    speeds.backing_off.extend(registry.nodes.iter().map(|record| record.node).filter(is_backing_off));
     speeds
 }
 
@@ -144,11 +148,13 @@ mod tests {
     /// Returns the slow ones of nodes 1 to 3, given for each its disk, its probes of the others and its CPU
     /// use. A node that is left out is down.
     fn slow(nodes: &[(u32, [u32; 3], u32)]) -> Vec<u64> {
-        report(&Liveness::default(), nodes)
+        let liveness = Liveness::default();
+        report(&liveness, nodes);
+        liveness.slow_nodes()
     }
 
-    /// Like [`slow`], for a scheduler that may have had earlier heartbeats.
-    fn report(liveness: &Liveness, nodes: &[(u32, [u32; 3], u32)]) -> Vec<u64> {
+    /// Assesses the same input on a scheduler that may have had earlier heartbeats.
+    fn report(liveness: &Liveness, nodes: &[(u32, [u32; 3], u32)]) -> Speeds {
         let heartbeat =
             |(&(disk_ms, links, cpu_percent), node): (&(u32, [u32; 3], u32), u64)| NodeHeartbeat {
                 node,
@@ -163,8 +169,7 @@ mod tests {
         for heartbeat in heartbeats {
             liveness.record_heartbeat(heartbeat);
         }
-        liveness.assess_speeds(&registry);
-        liveness.slow_nodes()
+        liveness.assess_speeds(&registry)
     }
 
     #[test]
@@ -185,10 +190,11 @@ mod tests {
         let liveness = Liveness::default();
         let fast = (1, [1; 3], 0);
         for cpu_percent in [95, 50] {
-            assert!(report(&liveness, &[fast, fast, (1, [330; 3], cpu_percent)]).is_empty());
+            let speeds = report(&liveness, &[fast, fast, (1, [330; 3], cpu_percent)]);
+            assert_eq!(speeds, Speeds { slow: [].into(), backing_off: [3].into() });
             tokio::time::advance(BUSY_GRACE / 2).await;
         }
-        assert_eq!(report(&liveness, &[fast, fast, (1, [330; 3], 50)]), [3]);
+        assert_eq!(report(&liveness, &[fast, fast, (1, [330; 3], 50)]).slow, [(0, 3)].into());
     }
 
     #[tokio::test(start_paused = true)]
