@@ -15,15 +15,16 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
-use flotilla_client::{Client, ClientError, Op, Ops};
+use flotilla_client::{Client, ClientError, Code, ErrorKind, Op, Ops};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Delete, Put};
 use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
 use flotilla_types::{ShardId, shard_of_key};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::time::{Instant, sleep};
 
 use crate::lines::Line;
 use crate::progress::Progress;
@@ -40,6 +41,10 @@ const LINE_OVERHEAD_BYTES: u64 = 256;
 /// The size at which a batch ends. Its last line may exceed it.
 const BATCH_BYTES: u64 = PENDING_BYTES / 4;
 const _: () = assert!(BATCH_BYTES as usize + KEY_BYTES_MAX + VALUE_BYTES_MAX <= TXN_BYTES_MAX);
+/// How long a batch waits for disk space. An import outruns the compactions, whose temporary files can fill
+/// a small disk for a while, and the scheduler needs time to move replicas off a full one.
+const DISK_FULL_WAIT: Duration = Duration::from_secs(30);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What an import has written so far.
 #[derive(Default)]
@@ -179,14 +184,24 @@ impl ShardTask {
         let first_failed = self.first_failed.load(Ordering::Relaxed);
         let abandoned = batch.split_off(batch.partition_point(|line| line.number < first_failed));
         abandoned.into_iter().for_each(|line| self.report(line, Outcome::Abandoned));
-        let now_ms = u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
-        let result = match batch.as_slice() {
-            [] => return None,
-            [line] => self.client.execute(operation(line, now_ms)).await.map(drop),
-            lines => {
-                let ops: Vec<Op> = lines.iter().map(|line| operation(line, now_ms)).collect();
-                self.client.txn(Ops::from(ops)).await.map(drop)
+        let started = Instant::now();
+        let (result, now_ms) = loop {
+            let now_ms =
+                u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
+            let result = match batch.as_slice() {
+                [] => return None,
+                [line] => self.client.execute(operation(line, now_ms)).await.map(drop),
+                lines => {
+                    let ops: Vec<Op> = lines.iter().map(|line| operation(line, now_ms)).collect();
+                    self.client.txn(Ops::from(ops)).await.map(drop)
+                }
+            };
+            let is_full =
+                result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Refused(Code::DiskFull));
+            if !is_full || started.elapsed() >= DISK_FULL_WAIT {
+                break (result, now_ms);
             }
+            sleep(DISK_FULL_RETRY_DELAY).await;
         };
         match result {
             Ok(()) => {

@@ -248,7 +248,7 @@ mod root {
     }
 
     #[tokio::test]
-    async fn all_keys_of_a_full_disk_can_get_a_ttl() {
+    async fn full_disk_allows_ttls_for_all_keys_and_only_delays_an_import() {
         // The new TTLs rewrite twice as much as the node may grow by, so they need compactions.
         let builder =
             single_node().setting("disk_reserve_bytes", 32 * MIB).setting("disk_free_bytes_min", 32 * MIB);
@@ -263,6 +263,16 @@ mod root {
         for key in keys("key", 8) {
             assert!(client.expire(key, Duration::from_secs(3600)).await.expect("a new TTL").is_some());
         }
+
+        let file = cluster.dir().join("lines.tsv").display().to_string();
+        fs::write(&file, "imported\tvalue\n").expect("a file");
+        let arguments = ["import", &file];
+        let (import, ()) = tokio::join!(cluster.flotilla(&arguments), async {
+            sleep(Duration::from_secs(2)).await;
+            assert_eq!(client.get("imported").await.expect("a read"), None);
+            disk.leave_free(u64::MAX);
+        });
+        import.expect(0, &["imported 1 "]);
         cluster.finish().await;
     }
 
