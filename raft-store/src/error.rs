@@ -111,8 +111,8 @@ pub enum StoreError {
     Destroyed(ReplicaId),
     /// The disk has no space for the files that a compaction writes before it deletes the old ones.
     #[error(
-        "the compaction of replica {replica} needs {} MiB of free disk space for a moment: delete more keys \
-         or free some space",
+        "the compaction of replica {replica} needs {} MiB of free disk space and some inodes for a moment: \
+         delete more keys or free some space",
         needed_bytes.div_ceil(1 << 20)
     )]
     NoSpace {

@@ -14,12 +14,11 @@ pub(super) fn problems(view: &ClusterView, drainable: &BTreeSet<u64>) -> Vec<Pro
     let disks = view.statuses().filter_map(|status| Some((status, status.disk_status.as_ref()?)));
     let on_disk = |(status, disk): (&GetStatusResponse, &DiskStatus)| {
         let node = status.node;
-        let has_keys = status.replicas.iter().any(|replica| replica.gid != 0);
         let or_drain = match drainable.contains(&node) {
             true => format!(", or run `flotilla ctl drain {node}`"),
             false => String::new(),
         };
-        let space = space(node, disk, has_keys).map(|problem| problem.aged(view.now_ms, disk.state_ms));
+        let space = space(status, disk).map(|problem| problem.aged(view.now_ms, disk.state_ms));
         let found =
             [space, snapshot(node, disk), speed(view, node, disk, &or_drain), scrub(view, node, disk)];
         found.into_iter().flatten().map(move |problem| problem.on_nodes([node]))
@@ -32,7 +31,8 @@ fn free(disk: &DiskStatus) -> String {
 }
 
 /// It does not advise a drain, because the scheduler moves the replicas that fit elsewhere by itself.
-fn space(node: u64, disk: &DiskStatus, has_keys: bool) -> Option<Problem> {
+fn space(status: &GetStatusResponse, disk: &DiskStatus) -> Option<Problem> {
+    let node = status.node;
     let free = free(disk);
     let minimum = bytes(disk.free_bytes_min);
     let shortfall = bytes(disk.shortfall_bytes);
@@ -49,16 +49,20 @@ fn space(node: u64, disk: &DiskStatus, has_keys: bool) -> Option<Problem> {
         ));
     }
     let deletion = bytes(disk.delete_bytes.max(disk.shortfall_bytes));
-    let or_delete = match has_keys {
-        true => format!(", delete keys that take about {deletion} on that disk, or add a node"),
-        false => String::new(),
+    let or_delete = if disk.shortfall_bytes >= status.storage_bytes {
+        format!("; other files fill the disk, and this node's take only {}", bytes(status.storage_bytes))
+    } else if status.replicas.iter().any(|replica| replica.gid != 0) {
+        format!(", delete keys that take about {deletion} on that disk, or add a node")
+    } else {
+        String::new()
     };
+    let resume = bytes(disk.free_bytes.saturating_add(disk.shortfall_bytes));
     match disk.state.as_str() {
         "full" => Some(Problem::new(
             ProblemKind::DiskFull,
             format!(
                 "the disk of node {node} is nearly full ({free}): it fell below disk-free-bytes-min \
-                 ({minimum}), so its groups refuse writes that add data until there is a margin above that"
+                 ({minimum}), so its groups refuse writes that add data until {resume} are free"
             ),
             format!("free or add {shortfall}{or_delete}"),
         )),

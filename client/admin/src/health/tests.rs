@@ -511,7 +511,7 @@ fn failing_disks_are_critical() {
     node(&mut view, 2).disk_status =
         Some(DiskStatus { state, state_ms, stalled_ms, refused_snapshot_bytes, scrub, ..Default::default() });
     let expected = [
-        (DiskFull, "or add a node"),
+        (DiskFull, "nearly full"),
         (DiskStalled, "node 2"),
         (DataCorrupt, "an SST"),
         (SnapshotRefused, "1.0 MiB"),
@@ -529,7 +529,16 @@ fn full_disk_is_reported_with_what_would_cure_it() {
         ..Default::default()
     };
     node(&mut view, 2).disk_status = Some(full.clone());
-    expect(&view, &[(DiskFull, "add 1.0 MiB, delete keys that take about 9.0 MiB")]);
+    node(&mut view, 2).storage_bytes = 1 << 30;
+    expect(
+        &view,
+        &[(DiskFull, "add 1.0 MiB, delete keys that take about 9.0 MiB on that disk, or add a node")],
+    );
+    node(&mut view, 2).storage_bytes = 1 << 19;
+    expect(
+        &view,
+        &[(DiskFull, "add 1.0 MiB; other files fill the disk, and this node's take only 512.0 KiB")],
+    );
     node(&mut view, 2).disk_status = Some(DiskStatus { shortfall_inodes: 7, shortfall_bytes: 0, ..full });
     expect(&view, &[(DiskFull, "delete 7 files of other programs")]);
 }
