@@ -572,6 +572,19 @@ impl Client {
         self.context().topology.view().registry
     }
 
+    /// Returns the addresses at which another client may reach the cluster: the endpoints of this one, which
+    /// may be a load balancer's, and then those that the nodes advertise.
+    pub fn endpoints(&self) -> Vec<String> {
+        let topology = &self.context().topology;
+        let mut endpoints: Vec<String> = topology.endpoints.iter().map(|it| it.to_string()).collect();
+        for node in &topology.view().registry.nodes {
+            if !endpoints.contains(&node.address) {
+                endpoints.push(node.address.clone());
+            }
+        }
+        endpoints
+    }
+
     /// Returns the id of the cluster that this client is connected to.
     pub fn cluster(&self) -> ClusterId {
         self.context().connections.cluster().expect("connecting sets the cluster id")

@@ -28,6 +28,21 @@ pub enum ClientError {
         /// The human-readable reason.
         message: String,
     },
+    /// A cutover has replaced the cluster, and this client does not follow it. Nothing was written. The kind
+    /// is that of a refusal with [`Code::Fenced`].
+    #[error(
+        "{operation} was refused, because a cutover has replaced this cluster: connect to cluster \
+         {successor} at {}",
+        endpoints.join(",")
+    )]
+    Replaced {
+        /// A description of the request.
+        operation: String,
+        /// The id of the cluster that replaces this one.
+        successor: String,
+        /// The addresses of that cluster.
+        endpoints: Vec<String>,
+    },
     /// The controller refused the request. Nothing was changed.
     #[error("{message}")]
     Admin {
@@ -243,6 +258,7 @@ impl ClientError {
         match self {
             Self::Invalid(_) => ErrorKind::Invalid,
             Self::Refused { code, .. } => ErrorKind::Refused(*code),
+            Self::Replaced { .. } => ErrorKind::Refused(Code::Fenced),
             Self::Admin { code, .. } => ErrorKind::Admin(*code),
             Self::Unknown { .. } => ErrorKind::Unknown,
             Self::Timeout { .. } => ErrorKind::Timeout,

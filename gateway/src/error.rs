@@ -1,9 +1,11 @@
 //! The error of a gateway operation, and its form as a gRPC status.
 
+use std::collections::HashMap;
+
 use flotilla_client::{ClientError, Code, ErrorKind};
 use flotilla_proto::identity::Rejection;
 pub use flotilla_proto::v1::ErrorReason as Reason;
-pub use flotilla_proto::{OUTCOME_METADATA, REASON_METADATA};
+pub use flotilla_proto::{OUTCOME_METADATA, REASON_METADATA, SUCCESSOR_METADATA};
 use tonic::Status;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -21,12 +23,14 @@ pub struct Error {
     pub reason: Reason,
     /// The human-readable reason.
     pub message: String,
+    /// For [`Reason::Fenced`], the comma-separated addresses of the cluster's successor, once it is known.
+    pub successor: Option<String>,
 }
 
 impl Error {
     /// Creates an error.
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into() }
+        Self { reason, message: message.into(), successor: None }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
@@ -105,6 +109,10 @@ impl From<ClientError> for Error {
                 Code::SessionExpired => Reason::Unavailable,
                 _ => Reason::Internal,
             },
+            ClientError::Replaced { endpoints, .. } => {
+                let successor = Some(endpoints.join(","));
+                return Self { successor, ..Self::new(Reason::Fenced, error.to_string()) };
+            }
             ClientError::LockHeld { .. } => Reason::LockHeld,
             ClientError::Admin { .. } => Reason::Internal,
             // The other errors mean that another node does not accept this one.
@@ -140,8 +148,14 @@ impl From<Error> for Status {
         let mut metadata = MetadataMap::new();
         metadata.insert(REASON_METADATA, MetadataValue::from_static(reason));
         metadata.insert(OUTCOME_METADATA, MetadataValue::from_static(outcome));
-        let details =
-            ErrorDetails::with_error_info(reason, ERROR_DOMAIN, [("outcome".to_owned(), outcome.to_owned())]);
+        let mut info = HashMap::from([("outcome".to_owned(), outcome.to_owned())]);
+        if let Some(successor) = &error.successor
+            && let Ok(value) = successor.parse()
+        {
+            metadata.insert(SUCCESSOR_METADATA, value);
+            info.insert("successor".to_owned(), successor.clone());
+        }
+        let details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, info);
         let is_denial = matches!(error.reason, Reason::Unauthenticated | Reason::PermissionDenied);
         let status = Self::with_error_details_and_metadata(error.code(), error.message, details, metadata);
         if is_denial { Rejection::Denied.mark(status) } else { status }
@@ -153,6 +167,17 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn fenced_error_names_the_successor() {
+        let endpoints = vec!["a:1".to_owned(), "b:2".to_owned()];
+        let error = ClientError::Replaced { operation: String::new(), successor: String::new(), endpoints };
+        let status = Status::from(Error::from(error));
+        let info = status.get_details_error_info().expect("an ErrorInfo detail");
+        assert_eq!((info.reason.as_str(), info.metadata["successor"].as_str()), ("FENCED", "a:1,b:2"));
+        assert_eq!(status.metadata().get(SUCCESSOR_METADATA).expect("the successor"), "a:1,b:2");
+        assert!(status.message().ends_with("a:1,b:2"), "{status}");
+    }
 
     #[test]
     fn only_an_indeterminate_client_error_has_an_unknown_outcome() {

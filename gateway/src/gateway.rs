@@ -179,6 +179,12 @@ impl Gateway {
         self.0.topology.borrow().clone()
     }
 
+    /// Returns the node's cached topology and every later one. Its `registry.fence` says whether a cutover
+    /// has fenced the cluster, and names the successor.
+    pub fn watch_topology(&self) -> watch::Receiver<TopologyView> {
+        self.0.topology.clone()
+    }
+
     /// Returns a client for the controller's admin commands, each of which ends within `timeout`.
     ///
     /// # Errors

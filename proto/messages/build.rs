@@ -32,6 +32,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         config.message_attribute(message, "#[derive(PartialOrd, Ord)]");
     }
     derive_status_json(&mut config);
+    config.field_attribute("Registry.fence", r#"#[serde(skip_serializing_if = "Option::is_none")]"#);
 
     let mut requests = Vec::new();
     for mut file in protox::compile(FILES, DIRECTORIES)?.file {

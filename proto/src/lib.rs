@@ -109,6 +109,8 @@ pub mod migration_v1 {
 
 /// The trailing metadata that says whether a failed call had an effect: `not-applied` or `unknown`.
 pub const OUTCOME_METADATA: &str = "flotilla-outcome";
+/// The trailing metadata in which a fenced cluster lists the addresses of its successor, separated by commas.
+pub const SUCCESSOR_METADATA: &str = "flotilla-successor";
 /// The trailing metadata that holds the name of the [`v1::ErrorReason`].
 pub const REASON_METADATA: &str = "flotilla-reason";
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use flotilla_cloud_migration::{Backups, Job, RestoreRecord};
-use flotilla_types::cluster_version::{FIRST, check_known};
+use flotilla_cloud_migration::{Backups, CutoverState, Job, RestoreRecord};
+use flotilla_types::cluster_version::{FIRST, SECOND, check_known};
 use flotilla_types::engine::prefix_end;
 use flotilla_types::wire::decode_strict;
 use flotilla_types::{
@@ -14,7 +14,7 @@ use flotilla_types::{
 
 use crate::api::command::Bootstrap;
 use crate::api::{
-    AccessRules, Command, GroupRecord, GroupState, NodeRecord, Query, QueryResult, Registry, Response,
+    AccessRules, Command, Fence, GroupRecord, GroupState, NodeRecord, Query, QueryResult, Registry, Response,
 };
 use crate::options::Options;
 use crate::rebalance::rebalance;
@@ -191,6 +191,7 @@ impl StateMachine for ShardCtrler {
         };
         // Later rows of a newer version could look corrupt.
         check_known(latest.cluster_version, options.cluster_version_max)?;
+        let backups: Backups = read(rows, &RowKey::Backups)?.unwrap_or_default();
         let registry = Registry {
             revision: counters.revision,
             cluster: bootstrap.as_ref().map(|bootstrap| bootstrap.cluster.clone()).unwrap_or_default(),
@@ -202,6 +203,7 @@ impl StateMachine for ShardCtrler {
             recoveries: read_all(rows, tag::RECOVERY, |_, recovery: crate::api::Recovery| Ok(recovery))?,
             bootstrap: bootstrap.as_ref().map_or(0, |bootstrap| bootstrap.id),
             removed_disks: read::<Registry>(rows, &RowKey::RemovedDisks)?.unwrap_or_default().removed_disks,
+            fence: published_fence(&backups, &latest),
         };
         Ok(Self {
             options: *options,
@@ -214,7 +216,7 @@ impl StateMachine for ShardCtrler {
             requests: Arc::new(read_all(rows, tag::REQUEST, request_entry)?),
             migrations: Arc::new(read_all(rows, tag::MIGRATION, |_, job: Job| Ok((job.id, job)))?),
             latest_restore: read(rows, &RowKey::Restore)?.map(Arc::new),
-            backups: Arc::new(read(rows, &RowKey::Backups)?.unwrap_or_default()),
+            backups: Arc::new(backups),
             access: Arc::new(read(rows, &RowKey::Access)?.unwrap_or_default()),
             dump_access: Arc::new(read(rows, &RowKey::DumpAccess)?.unwrap_or_default()),
         })
@@ -244,6 +246,17 @@ impl StateMachine for ShardCtrler {
 
     fn resolve(&self, action: &Action, _outcome: Outcome) -> Option<Command> {
         match *action {}
+    }
+}
+
+/// Returns the registry's fence, which has no row of its own because it follows from the cutover record.
+pub(crate) fn published_fence(backups: &Backups, latest: &ShardConfig) -> Option<Fence> {
+    let cutover = backups.cutover.as_ref().filter(|_| latest.cluster_version >= SECOND)?;
+    match cutover.state() {
+        CutoverState::Committed | CutoverState::Done => {
+            Some(Fence { successor: cutover.standby.clone(), endpoints: cutover.endpoints.clone() })
+        }
+        state => state.needs_fence().then(Fence::default),
     }
 }
 

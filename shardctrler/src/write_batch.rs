@@ -12,7 +12,7 @@ use crate::api::{
     AccessRules, ClusterSettings, GroupRecord, NodeRecord, Recovery, Registry, RemovedDisk, Replica, Response,
 };
 use crate::rows::{CachedResponse, Counters, LockRecord, PinRecord, RowKey, tag};
-use crate::state_machine::{ShardCtrler, read};
+use crate::state_machine::{ShardCtrler, published_fence, read};
 
 /// The number of recoveries that the registry remembers. No real cluster comes near it.
 const RECOVERIES_MAX: usize = 100;
@@ -216,6 +216,10 @@ impl<'s, 'r, 'v> CtrlerWriteBatch<'s, 'r, 'v> {
 
     /// Increments the registry revision if the command changed the registry. Call it once, after the handler.
     pub(crate) fn bump_registry_revision(&mut self) {
+        let fence = published_fence(&self.backups, &self.latest_config);
+        if fence != self.registry.fence {
+            self.registry_mut().fence = fence;
+        }
         if self.registry_changed {
             self.state.counters.revision += 1;
             let counters = self.state.counters;

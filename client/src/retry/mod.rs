@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::progress::Deadline;
+use flotilla_proto::ctrl_v1::Fence;
 use flotilla_proto::kv_v1::Code;
 use flotilla_types::ShardId;
 use tokio::time::Instant;
@@ -213,7 +214,12 @@ impl<'a> RetryState<'a> {
                 return Some(Err(self.refusal_error(denied, operation())));
             }
             AttemptOutcome::Refused { code, gid, message } => {
-                let refused = ClientError::Refused { operation: operation(), code, gid, message };
+                let refused = match self.context.topology.view().registry.fence.clone() {
+                    Some(Fence { successor, endpoints }) if code == Code::Fenced && !endpoints.is_empty() => {
+                        ClientError::Replaced { operation: operation(), successor, endpoints }
+                    }
+                    _ => ClientError::Refused { operation: operation(), code, gid, message },
+                };
                 return Some(Err(self.refusal_error(refused, operation())));
             }
             AttemptOutcome::AdminRefused { code, message } => {

@@ -16,7 +16,7 @@ pub struct OutcomeUnknown;
 
 /// Returns the reply to an error that had no effect, with the code on which Redis clients act.
 pub(super) fn reply(error: impl Into<Error>) -> Value {
-    let Error { reason, message } = error.into();
+    let Error { reason, message, .. } = error.into();
     let code = match reason {
         Reason::Unauthenticated => "NOAUTH",
         Reason::PermissionDenied => "NOPERM",

@@ -490,6 +490,12 @@ impl MigrationService for MigrationHandler {
         if request.standby.len() > 32 {
             return Err(Status::invalid_argument("standby: expected a cluster id of 32 hex digits"));
         }
+        if !request.has_valid_endpoints() {
+            let bytes_max = ChangeCutoverRequest::ENDPOINTS_BYTES_MAX;
+            let message =
+                format!("endpoints: expected addresses as host:port, of at most {bytes_max} bytes in all");
+            return Err(Status::invalid_argument(message));
+        }
         let kind = Some(Kind::ChangeCutover(request));
         self.propose_command(0, Command { id: 0, epoch: 0, kind }).await.map(Response::new)
     }

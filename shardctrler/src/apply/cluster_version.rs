@@ -113,6 +113,7 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
 fn migration_version(kind: &JobKind) -> u32 {
     match kind {
         JobKind::Standby(command) => command.step.as_ref().map_or(FIRST, standby_version),
+        JobKind::ChangeCutover(request) if !request.endpoints.is_empty() => SECOND,
         JobKind::Create(_)
         | JobKind::Cancel(_)
         | JobKind::Retry(_)

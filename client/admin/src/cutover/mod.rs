@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use flotilla_client::{Admin, ClientError};
 use flotilla_proto::migration_v1::{ChangeCutoverRequest, Cutover, CutoverState, GetBackupsResponse};
+use flotilla_types::cluster_version::SECOND;
 use tokio::time::{Instant, sleep};
 
 use crate::users::access_rules;
@@ -211,11 +212,13 @@ async fn read_facts(source: &Admin, standby: &Admin) -> Result<Facts, CutoverErr
     // The standby is read first. If a concurrent command has opened it, the source then shows the commit.
     let restore = calls::get_backups(standby).await.map_err(CutoverError::Standby)?.restore;
     let response = read_source(source).await?;
+    let names_successor = source.client().config().cluster_version >= SECOND;
     Ok(Facts {
         source: source.client().cluster().to_string(),
         backups: response.backups.unwrap_or_default(),
         now_ms: response.now_ms,
         standby: standby.client().cluster().to_string(),
+        endpoints: if names_successor { standby.client().endpoints() } else { Vec::new() },
         restore: restore.unwrap_or_default(),
     })
 }

@@ -24,6 +24,8 @@ pub(super) struct Facts {
     pub now_ms: u64,
     /// The standby's cluster id.
     pub standby: String,
+    /// The addresses that the source names to its clients after the commit.
+    pub endpoints: Vec<String>,
     /// The standby's latest restore. Its id is 0 if there is none.
     pub restore: RestoreRecord,
 }
@@ -100,7 +102,13 @@ impl Facts {
         match &self.restore.standby {
             // An operator's promotion does no harm once the standby has the last point.
             Some(standby) if has_last(standby) => {
-                let commit = cutover.change_to(CutoverState::Committed);
+                let mut commit = cutover.change_to(CutoverState::Committed);
+                for endpoint in &self.endpoints {
+                    commit.endpoints.push(endpoint.clone());
+                    if !commit.has_valid_endpoints() {
+                        commit.endpoints.pop();
+                    }
+                }
                 Ok(Step::Commit(ChangeCutoverRequest { chain: last.id, point: standby.point, ..commit }))
             }
             _ => {

@@ -22,6 +22,7 @@ fn facts(state: CutoverState) -> Facts {
         backups: Backups { cutover: Some(cutover), chain: Some(chain), ..Default::default() },
         now_ms: 10_000,
         standby: "b".into(),
+        endpoints: vec!["b:1".into(), "b".repeat(1020), "b:2".into()],
         restore: RestoreRecord { id: 7, source: "a".into(), standby: Some(standby), ..Default::default() },
     }
 }
@@ -55,6 +56,7 @@ fn source_is_fenced_only_for_a_standby_that_follows_it_closely() {
 #[test]
 fn only_the_recorded_standby_is_opened_and_only_with_the_last_point() {
     expect(Fenced, |_| {}, "state: Committed");
+    expect(Fenced, |_| {}, r#"endpoints: ["b:1", "b:2"]"#);
     expect(Fenced, |it| it.backups.chain.as_mut().unwrap().cutover = 4, "writing its last point");
     expect(Fenced, |it| standby(it).point = 8, "has point 8 of 9");
     expect(Fenced, |it| standby(it).base.chain = 1, "current chain");

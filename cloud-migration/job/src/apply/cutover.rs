@@ -46,6 +46,7 @@ pub(super) fn change(
             }
             cutover.chain = request.chain;
             cutover.point = request.point;
+            cutover.endpoints.clone_from(&request.endpoints);
         }
         (Committed, Done) if mutants::is_injected(Mutant::FenceEnds) => next = Cancelling,
         // Further backups would all be the same, and retention would delete the history in their favour.

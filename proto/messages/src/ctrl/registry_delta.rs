@@ -38,6 +38,7 @@ impl RegistryDelta {
             removed_disks,
             recoveries: Vec::new(),
             cluster: new.cluster.clone(),
+            fence: new.fence.clone(),
             ..*new
         });
         Some(delta)

@@ -34,6 +34,18 @@ impl CutoverState {
     }
 }
 
+impl ChangeCutoverRequest {
+    /// The limit on `endpoints`, with a comma after each. They must fit into the trailers of a gRPC error.
+    pub const ENDPOINTS_BYTES_MAX: usize = 1024;
+
+    /// Returns whether `endpoints` is within its limit, and can be sent as a comma-separated header.
+    pub fn has_valid_endpoints(&self) -> bool {
+        let is_valid = |it: &String| !it.is_empty() && it.bytes().all(|b| b.is_ascii_graphic() && b != b',');
+        let bytes: usize = self.endpoints.iter().map(|it| it.len() + 1).sum();
+        bytes <= Self::ENDPOINTS_BYTES_MAX && self.endpoints.iter().all(is_valid)
+    }
+}
+
 impl Cutover {
     /// Returns the request that moves this cutover to `state`.
     pub fn change_to(&self, state: CutoverState) -> ChangeCutoverRequest {
