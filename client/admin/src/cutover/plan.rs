@@ -24,7 +24,7 @@ pub(super) struct Facts {
     pub now_ms: u64,
     /// The standby's cluster id.
     pub standby: String,
-    /// The addresses that the source names to its clients after the commit.
+    /// The addresses that the source names to its clients once the cutover is done.
     pub endpoints: Vec<String>,
     /// The standby's latest restore. Its id is 0 if there is none.
     pub restore: RestoreRecord,
