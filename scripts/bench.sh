@@ -539,11 +539,13 @@ run_backup() {
     sample_point_ages
     jq -r '"puts with all data and a standby: \(.ops_per_s | round)/s"' "$dir/load"
     print_point_ages
-    start_load 0 --duration 1h --rate "$rate"
+    start_load 0 --warm-up 2s --duration 30s --rate "$rate"
     sleep 5
     on 0 migration cutover --to "$(endpoints 2 3)" |
         jq -rs '"write outage of a cutover from 64 to 256 shards: \(last.unavailable_ms) ms"'
-    stop_load
+    kill -0 "${pids[-1]}" || fail "the load has ended before the cutover: lower BENCH_BACKUP_RATE"
+    finish_load
+    jq -r '"  longest call of a client that follows it: \(.max_us / 1000 | round) ms (\(.errors) errors)"' "$dir/load"
     echo "peak memory of a node: $(peak_memory 0) in the source and $(peak_memory 2) in the standby," \
         "with a limit of $FLOTILLA_MEMORY_LIMIT_BYTES"
 }

@@ -38,6 +38,17 @@ pub async fn for_one_operation(global: &GlobalArgs) -> Result<Client> {
     Ok(with_remaining_timeout(global, &client, started))
 }
 
+/// Like [`for_one_operation`], for an operator's command, which never follows a cutover.
+pub async fn for_one_admin_operation(global: &GlobalArgs) -> Result<Client> {
+    let started = Instant::now();
+    Ok(with_remaining_timeout(global, &for_admin_operations(global).await?, started))
+}
+
+/// Returns a client that never follows a cutover, and gives each operation the full `--timeout`.
+pub async fn for_admin_operations(global: &GlobalArgs) -> Result<Client> {
+    connect(global, ClientOptions { follow_cutover: false, ..ClientOptions::default() }).await
+}
+
 /// Returns `client` with what is left of a `--timeout` that began at `started`.
 pub(crate) fn with_remaining_timeout(global: &GlobalArgs, client: &Client, started: Instant) -> Client {
     with_timeout(global, client, global.timeout.saturating_sub(started.elapsed()).max(OPERATION_TIMEOUT_MIN))

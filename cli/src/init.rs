@@ -74,6 +74,7 @@ pub struct InitArgs {
 pub async fn run(global: &GlobalArgs, args: InitArgs) -> Result<()> {
     let (address, created) = create(global, &args).await?;
     let options = ClientOptions::new([address]).timeout(global.timeout).relay(global.relay);
+    let options = ClientOptions { follow_cutover: false, ..options };
     let not_ready = "the cluster exists, but its controller is not ready yet; see `flotilla status`";
     let env = global.credentials.environment();
     let client = Client::connect_with(options, &env).await.context(not_ready)?;

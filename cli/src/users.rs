@@ -177,7 +177,7 @@ impl RoleGrants {
 }
 
 async fn admin(global: &GlobalArgs) -> Result<Admin> {
-    Ok(connect::for_one_operation(global).await?.admin())
+    Ok(connect::for_one_admin_operation(global).await?.admin())
 }
 
 /// Runs `flotilla user`.

@@ -26,8 +26,9 @@ change is `put`, `delete` or `expired`. With --list there are also `listed`, `li
 after which the keys of that shard are listed again. With --json, each line also has the version, the shard \
 and the cursor after the event.
 
-The watch continues through leader changes and shard moves. It exits with 3 if a shard is unavailable for \
-longer than --timeout, and with 1 if the cluster no longer has all changes after the cursor.";
+The watch continues through leader changes and shard moves, and with --list through a cutover. It exits with \
+3 if a shard is unavailable for longer than --timeout, and with 1 if the cluster no longer has all changes \
+after the cursor.";
 
 /// Arguments of `flotilla watch`.
 #[derive(clap::Args, Debug)]

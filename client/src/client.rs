@@ -19,19 +19,16 @@ use crate::clock::SessionClock;
 use crate::concurrency_limits::{GroupLimits, Limits};
 use crate::context::ClientContext;
 use crate::controller;
-use crate::discovery::{Discovery, discover};
 use crate::error::{ClientError, ErrorKind};
 use crate::kv_request::CommandCall;
 use crate::lanes::{Lane, Lanes};
 use crate::options::{ClientOptions, Timeout};
-use crate::relay::Paths;
 use crate::retry::{ATTEMPT_TIMEOUT, CallOptions, Route};
 use crate::retry_loop::{call_with_retry, wait_until};
 use crate::scan::{Scan, ScanOptions, ScanRange};
 use crate::status::{self, ClusterStatus, ReplicaDigest};
-use crate::topology_updates;
-use crate::validate;
 use crate::values::{CasResult, Expected, ReadResult, VersionedValue, WriteResult};
+use crate::{successor, topology_updates, validate};
 
 /// A client of one Flotilla cluster. The [crate documentation](crate) explains its guarantees.
 ///
@@ -44,6 +41,18 @@ pub struct Client {
     idempotency_key: Option<Arc<IdempotencyKey>>,
     pub(crate) account: Account,
     holder: Option<kv::Holder>,
+    binding: Binding,
+}
+
+/// The cluster that a clone of a [`Client`] calls.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Binding {
+    /// The cluster of the endpoints. Its fence refuses calls.
+    Endpoints,
+    /// The latest [successor] of that cluster. Calls wait while it is fenced.
+    Latest,
+    /// The cluster after this number of cutovers. Calls wait while it is fenced, until it has a successor.
+    Pinned(usize),
 }
 
 /// The state shared by all clones of a [`Client`].
@@ -127,13 +136,11 @@ impl Client {
             let timeout = Timeout::of(&options);
             let deadline = deadline_after(timeout.duration());
             let env = &env.with_credentials(options.tls.as_ref(), options.token.as_ref());
-            let (env, paths) = Paths::install(options.relay, env, &endpoints);
-            let Discovery { endpoints, cluster, leader } = match endpoints.len() {
-                1 => Discovery { endpoints, cluster: options.cluster, leader: None },
-                _ => discover(&endpoints, options.cluster, timeout.duration(), &env).await?,
-            };
+            let context =
+                ClientContext::discover(env, options.relay, endpoints, options.cluster, timeout.duration())
+                    .await?;
             let inner = ClientInner {
-                context: ClientContext::new(env.clone(), endpoints, cluster),
+                context,
                 id: env.random.next_u64(),
                 lanes: Arc::default(),
                 limits: Limits::new(options.lanes, options.max_in_flight),
@@ -145,20 +152,19 @@ impl Client {
                 idempotency_key: None,
                 holder: None,
                 account: UNMETERED,
+                binding: if options.follow_cutover { Binding::Latest } else { Binding::Endpoints },
             };
-            if let Some(paths) = paths {
-                let views = client.context().topology.subscribe();
-                paths.set_nodes(move || {
-                    views.borrow().registry.nodes.iter().map(|it| it.address.clone()).collect()
-                });
+            let context = client.context().clone();
+            controller::refresh_topology(&context, Consistency::Stale, deadline).await?;
+            let spawner = context.env.spawner.clone();
+            if options.follow_cutover {
+                let env = Environment { spawner: spawner.clone(), ..env.clone() };
+                spawner.spawn(successor::run(context, env, options.relay));
+            } else {
+                spawner.spawn(topology_updates::run(context));
             }
-            if let Some(leader) = leader {
-                client.context().topology.set_leader(0, &leader.into());
-            }
-            controller::refresh_topology(client.context(), Consistency::Stale, deadline).await?;
-            client.context().env.spawner.spawn(topology_updates::run(client.inner.context.clone()));
             if let Some(tls) = options.tls {
-                client.context().env.spawner.spawn(tls.watch());
+                spawner.spawn(tls.watch());
             }
             Ok(client)
         })
@@ -182,6 +188,7 @@ impl Client {
             idempotency_key: None,
             holder: None,
             account: UNMETERED,
+            binding: Binding::Endpoints,
         }
     }
 
@@ -518,12 +525,15 @@ impl Client {
     /// # }
     /// ```
     pub fn scan(&self, range: ScanRange, options: ScanOptions) -> Scan {
-        Scan::new(self.clone(), range, options)
+        Scan::new(self.pinned(), range, options)
     }
 
     /// Returns a handle for cluster administration. It uses this client's timeout.
+    ///
+    /// Like [`Client::status`] and [`Client::digests`], it always calls the cluster of the endpoints, even if
+    /// the client has followed a cutover.
     pub fn admin(&self) -> Admin {
-        Admin::new(self.clone())
+        Admin::new(self.without_following())
     }
 
     /// Fetches the status of every registered node.
@@ -543,14 +553,14 @@ impl Client {
     /// # }
     /// ```
     pub async fn status(&self) -> ClusterStatus {
-        status::cluster_status(self).await
+        status::cluster_status(&self.without_following()).await
     }
 
     /// Asks every node in the cached registry which groups it leads, and returns their gids by node id. A
     /// node that does not respond within the client's timeout is left out.
     #[doc(hidden)]
     pub async fn led_groups(&self) -> std::collections::BTreeMap<u64, Vec<u64>> {
-        status::led_groups(self).await
+        status::led_groups(&self.without_following()).await
     }
 
     /// Fetches a digest of the data of each replica of group `gid`, to check the replicas for divergence.
@@ -558,7 +568,7 @@ impl Client {
     /// Replicas with the same applied index must have the same digest. A replica that does not respond is
     /// listed with its error. The result is empty if the group is not in the cached registry.
     pub async fn digests(&self, gid: u64) -> Vec<ReplicaDigest> {
-        status::digests(self, gid).await
+        status::digests(&self.without_following(), gid).await
     }
 
     /// Returns the latest config that this client has cached. Use [`Admin::query`] to query the controller.
@@ -585,7 +595,7 @@ impl Client {
         endpoints
     }
 
-    /// Returns the id of the cluster that this client is connected to.
+    /// Returns the id of the cluster that this client is connected to, which a cutover changes.
     pub fn cluster(&self) -> ClusterId {
         self.context().connections.cluster().expect("connecting sets the cluster id")
     }
@@ -604,7 +614,37 @@ impl std::fmt::Debug for Client {
 // Internal helpers.
 impl Client {
     pub(crate) fn context(&self) -> &ClientContext {
-        &self.inner.context
+        let cutovers_max = match self.binding {
+            Binding::Endpoints => 0,
+            Binding::Latest => usize::MAX,
+            Binding::Pinned(cutovers) => cutovers,
+        };
+        let mut context = &self.inner.context;
+        while context.cutovers < cutovers_max
+            && let Some(next) = context.succession.next.get()
+        {
+            context = next;
+        }
+        context
+    }
+
+    pub(crate) fn without_following(&self) -> Self {
+        Self { binding: Binding::Endpoints, ..self.clone() }
+    }
+
+    /// Returns a clone that stays with the latest cluster, for a caller that holds shard numbers.
+    pub(crate) fn pinned(&self) -> Self {
+        let mut client = self.clone();
+        if client.binding != Binding::Endpoints {
+            client.binding = Binding::Latest;
+            client.binding = Binding::Pinned(client.context().cutovers);
+        }
+        client
+    }
+
+    /// Returns whether [`Self::pinned`] would now return a client of a later cluster.
+    pub(crate) fn has_successor(&self) -> bool {
+        self.binding != Binding::Endpoints && self.context().succession.next.get().is_some()
     }
 
     pub(crate) fn without_idempotency_key(&self) -> Self {
@@ -649,6 +689,7 @@ impl Client {
             route: Route::Shard(shard),
             is_write: false,
             any_replica: false,
+            follows_cutover: self.binding != Binding::Endpoints,
             attempt_timeout: ATTEMPT_TIMEOUT,
             deadline,
             limit: self.limit(deadline),

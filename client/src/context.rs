@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::QueryResponse;
@@ -9,12 +10,16 @@ use flotilla_types::ClusterId;
 use parking_lot::Mutex;
 
 use crate::connections::Connections;
+use crate::discovery::{Discovery, discover};
 use crate::endpoint_error::EndpointError;
+use crate::error::ClientError;
 use crate::failover::LeaderProbes;
+use crate::relay::{Paths, Relay};
 use crate::stream::NodeStream;
+use crate::successor::Succession;
 use crate::topology::TopologyCache;
 
-/// The client's connections, streams and cached topology. Cheap to clone.
+/// The client's connections, streams and cached topology for one cluster. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ClientContext {
     /// A child of the caller's environment, so that the client's tasks can be cancelled on their own.
@@ -25,6 +30,9 @@ pub(crate) struct ClientContext {
     /// Whether short scans use the command streams. Those of a gateway do not: all its users share the
     /// streams, and its scans have their own limit on the size of values.
     pub streams_scans: bool,
+    /// The number of cutovers that the client has followed to reach this cluster.
+    pub cutovers: usize,
+    pub succession: Arc<Succession>,
     /// The command stream to each node, by address.
     streams: Arc<Mutex<BTreeMap<Arc<str>, Arc<NodeStream>>>>,
 }
@@ -40,8 +48,36 @@ impl ClientContext {
             topology,
             leader_probes: Arc::default(),
             streams_scans: true,
+            cutovers: 0,
+            succession: Arc::default(),
             streams: Arc::default(),
         }
+    }
+
+    /// Returns a context for the cluster of `endpoints`, with a child of `env`. Its topology is still empty.
+    pub async fn discover(
+        env: &Environment,
+        relay: Relay,
+        endpoints: Vec<String>,
+        cluster: Option<ClusterId>,
+        timeout: Duration,
+    ) -> Result<Self, ClientError> {
+        let (env, paths) = Paths::install(relay, env, &endpoints);
+        let Discovery { endpoints, cluster, leader } = match endpoints.len() {
+            1 => Discovery { endpoints, cluster, leader: None },
+            _ => discover(&endpoints, cluster, timeout, &env).await?,
+        };
+        let context = Self::new(env, endpoints, cluster);
+        if let Some(paths) = paths {
+            let views = context.topology.subscribe();
+            paths.set_nodes(move || {
+                views.borrow().registry.nodes.iter().map(|it| it.address.clone()).collect()
+            });
+        }
+        if let Some(leader) = leader {
+            context.topology.set_leader(0, &leader.into());
+        }
+        Ok(context)
     }
 
     /// Returns a context in which every page of a scan is an RPC of its own.
@@ -68,6 +104,11 @@ impl ClientContext {
     /// Sends later operations for `address` on a new stream. The old one ends when its callers have returned.
     pub fn retire_stream(&self, address: &str) {
         self.streams.lock().remove(address);
+    }
+
+    /// Ends all streams when their callers have returned.
+    pub fn retire_streams(&self) {
+        self.streams.lock().clear();
     }
 
     /// Updates the topology cache from a controller's response. Fails if the response is from another

@@ -110,6 +110,7 @@ pub(crate) fn call_options(consistency: Consistency, deadline: Instant) -> CallO
         route: Route::Controller,
         is_write: false,
         any_replica: stale,
+        follows_cutover: false,
         attempt_timeout,
         deadline,
         limit: deadline,

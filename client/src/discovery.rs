@@ -78,6 +78,10 @@ pub fn discover<'a>(
                     awaited.retain(|other| !controllers.contains(other));
                     deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
                     responses.push((address, status));
+                    // Nodes of other clusters refuse the request, so no later response can matter.
+                    if cluster.is_some() {
+                        break;
+                    }
                 }
                 Err(error) if error.kind == EndpointErrorKind::Incompatible => incompatible = Some(error),
                 Err(error) if error.kind == EndpointErrorKind::PeerPort => {

@@ -126,7 +126,7 @@ pub enum ClientError {
         detail: String,
     },
     /// The cluster no longer has all changes after a watch's cursor, because they are older than its
-    /// retention, or because of a restore or a recovery.
+    /// retention, or because of a restore, a cutover or a recovery.
     /// [`Client::list_and_watch`](crate::Client::list_and_watch) handles this by itself.
     #[error("{detail}: list the keys again, and watch from there")]
     Compacted {

@@ -47,6 +47,10 @@ impl RetryableRequest for CommandCall<'_> {
         progress::allowance((prost::Message::encoded_len(&self.op) + read_bytes) as u64)
     }
 
+    fn key(&self) -> Option<&[u8]> {
+        primary_key(&self.op)
+    }
+
     async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<Reply> {
         match self.send(context, target).await {
             Ok(reply) if reply.is_outcome() && !self.is_complete(&reply) => AttemptOutcome::Unknown {

@@ -74,6 +74,7 @@ impl<R: Redirect> LeaderCall<R> {
     /// Sends the request through `client`, and returns the leader's response.
     pub fn run(self, client: &Client) -> BoxFuture<'_, Result<R, ClientError>> {
         Box::pin(async move {
+            let client = &client.without_following();
             let options = match self.shard {
                 Some(shard) => client.call_options(shard, client.deadline()),
                 None => controller::call_options(Consistency::Linearizable, client.deadline()),

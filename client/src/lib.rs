@@ -91,6 +91,13 @@
 //! # }
 //! ```
 //!
+//! # Cutovers
+//!
+//! While a cutover fences the cluster, calls on keys wait within their timeout. They then go on in the
+//! cluster that replaces it, with all of the guarantees above. Versions and fencing tokens stay valid, and
+//! watch cursors end. If the client does not trust the new cluster's certificates, calls fail with
+//! [`ClientError::Tls`] until its CA file has been extended. An [`Admin`] never follows a cutover.
+//!
 //! # Not supported
 //!
 //! A transaction cannot scan, old versions of a key cannot be read, and the client does not cache values.
@@ -117,9 +124,10 @@
 //! * `stream` and `inflight` multiplex operations over one gRPC stream per node; `connections` creates the
 //!   gRPC clients.
 //! * `topology` caches the config, the registry and each group's leader, and `topology_updates` keeps the
-//!   first two current. `failover` finds the successor of an unresponsive leader.
+//!   first two current. `failover` finds the leader that replaces an unresponsive one.
 //! * `discovery` checks the endpoints when the client connects. `relay` calls a node through an endpoint if
 //!   its advertised address does not work.
+//! * `successor` connects to the cluster that a cutover has opened.
 //! * `concurrency_limits` bounds concurrency. `lanes` and `clock` supply the fields of a write id.
 //!
 //! The wall clock, randomness, network and tasks come from the [`Environment`], and timers come from tokio,
@@ -156,6 +164,7 @@ pub mod rpc;
 mod scan;
 mod status;
 mod stream;
+mod successor;
 mod topology;
 mod topology_updates;
 mod transact;

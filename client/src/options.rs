@@ -27,8 +27,11 @@ pub struct ClientOptions {
     /// Further calls wait. Default: 1024.
     pub max_in_flight: usize,
     /// The id of the cluster that the endpoints must belong to. The default, `None`, accepts the first
-    /// cluster that responds.
+    /// cluster that responds. The client still follows a cutover to the successor that this cluster names.
     pub cluster: Option<ClusterId>,
+    /// Whether calls on keys wait while a cutover fences the cluster, and then go to the cluster that
+    /// replaces it; see [cutovers](crate#cutovers). Otherwise they are refused. Default: true.
+    pub follow_cutover: bool,
     /// Whether the endpoints relay calls to nodes whose advertised addresses the client cannot reach.
     /// Default: [`Relay::Auto`].
     pub relay: Relay,
@@ -73,6 +76,7 @@ impl Default for ClientOptions {
             lanes: 64,
             max_in_flight: 1024,
             cluster: None,
+            follow_cutover: true,
             relay: Relay::Auto,
             tls: None,
             token: None,

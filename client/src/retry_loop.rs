@@ -30,6 +30,12 @@ pub(crate) trait RetryableRequest: Sync {
         Duration::ZERO
     }
 
+    /// Returns the key that routes the request, if it names no shard and so can be sent to the cluster's
+    /// successor as it is. Any other request then fails with [`ClientError::Replaced`].
+    fn key(&self) -> Option<&[u8]> {
+        None
+    }
+
     /// Sends the request to `target` once and classifies the result.
     fn attempt(
         &self,
@@ -45,9 +51,22 @@ pub(crate) async fn call_with_retry<E: RetryableRequest>(
     options: CallOptions,
 ) -> Result<E::Response, ClientError> {
     let mut retry = RetryState::new(context, options);
+    // The caller may have computed the shard before the client followed a cutover.
+    if context.cutovers > 0
+        && let Some(key) = request.key()
+    {
+        retry.route_by(key);
+    }
     while let Some(mut target) = retry.next_target().await {
+        if let Some(successor) = retry.successor() {
+            let Some(key) = request.key() else {
+                return Err(retry.replaced_error(request.describe()).unwrap_or(ClientError::Stopped));
+            };
+            retry.move_to(successor, key);
+            continue;
+        }
         target.deadline = target.limit.min(target.deadline + request.extra_time());
-        let outcome = request.attempt(context, &target).await;
+        let outcome = request.attempt(retry.context(), &target).await;
         if let Some(result) = retry.on_outcome(&target, outcome, &|| request.describe()) {
             return result;
         }

@@ -14,6 +14,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::time::Duration;
 
+use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, KeySet, ScanRequest, ScanResponse};
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::DATABASES;
@@ -109,8 +110,8 @@ impl Default for ScanOptions {
 /// A scan in progress, returned by [`Client::scan`].
 ///
 /// Keys are returned in ascending order and at most once. Every key that exists for the whole duration of the
-/// scan is returned, even if its shard moves. A scan is not a point-in-time read: it may or may not see
-/// concurrent writes, and it may see only part of a concurrent transaction.
+/// scan is returned, even if its shard moves or a cutover replaces the cluster. A scan is not a point-in-time
+/// read: it may or may not see concurrent writes, and it may see only part of a concurrent transaction.
 ///
 /// Besides the current page, a scan buffers up to about 1 MiB (or one larger row) for each group. While
 /// shards move, or if values are large, that can grow to as much for each shard. It holds no state on the
@@ -130,6 +131,8 @@ pub struct Scan {
     /// cancelled.
     page: Vec<ScannedKey>,
     page_bytes: usize,
+    /// The last key of the previous page, or empty before the first.
+    last_key: Vec<u8>,
     missing_shards: Vec<ShardId>,
     /// A bit for each database that has keys.
     databases: u32,
@@ -156,10 +159,8 @@ type Fetched = (u64, ScanResponse);
 
 impl Scan {
     pub(crate) fn new(client: Client, range: ScanRange, options: ScanOptions) -> Self {
-        let topology = &client.context().topology;
-        let by_group = group_by(range.shards(client.registry().shards), |shard| topology.owner(shard));
         Self {
-            sources: by_group.into_values().map(|shards| Source { shards, ..Source::default() }).collect(),
+            sources: Source::for_each_group(&client, &range, &Bytes::new()),
             client,
             range,
             options,
@@ -168,6 +169,7 @@ impl Scan {
             heads: BinaryHeap::new(),
             page: Vec::new(),
             page_bytes: 0,
+            last_key: Vec::new(),
             missing_shards: Vec::new(),
             databases: 0,
         }
@@ -236,17 +238,45 @@ impl Scan {
         let limit = self.client.limit(self.client.deadline());
         while self.page_has_capacity() {
             if self.sources.iter().any(Source::needs_refill) {
-                self.refill(self.client.deadline().min(limit)).await?;
+                let refilled = self.refill(self.client.deadline().min(limit)).await;
+                if self.client.has_successor() {
+                    self.move_to_successor()?;
+                } else {
+                    refilled?;
+                }
             } else if !self.merge() {
                 break;
             }
         }
         self.sources.iter_mut().for_each(|source| source.merged = 0);
         self.is_first_page = false;
+        self.record_last_key();
         let page = std::mem::take(&mut self.page);
         self.remaining -= page.len();
         self.page_bytes = 0;
         Ok((!page.is_empty()).then_some(page))
+    }
+
+    fn record_last_key(&mut self) {
+        if let Some(row) = self.page.last() {
+            row.key[..].clone_into(&mut self.last_key);
+        }
+    }
+
+    /// Starts new sources at the last merged key, in the cluster that has replaced the scan's.
+    fn move_to_successor(&mut self) -> Result<(), ClientError> {
+        self.record_last_key();
+        let mut cursor = Vec::new();
+        if self.last_key.is_empty() {
+            self.missing_shards.clear();
+        } else {
+            let encoded = ScanCursor { key: self.last_key.clone() }.encode();
+            cursor = encoded.map_err(|error| ClientError::Invalid(error.to_string()))?;
+        }
+        self.client = self.client.pinned();
+        self.sources = Source::for_each_group(&self.client, &self.range, &cursor.into());
+        self.heads.clear();
+        Ok(())
     }
 
     fn validate(&self) -> Result<(), ClientError> {
@@ -420,7 +450,11 @@ impl Scan {
     }
 
     /// Buffers the rows of a response, and advances the source past them.
-    fn store(&mut self, index: usize, (gid, response): Fetched) {
+    fn store(&mut self, index: usize, (gid, mut response): Fetched) {
+        // After a cutover, the first fetch may repeat the last merged key.
+        if response.rows.first().is_some_and(|row| row.key == self.last_key) {
+            response.rows.remove(0);
+        }
         self.sources[index].failures = 0;
         self.databases |= response.databases;
         if !response.omitted_shards.is_empty() {
@@ -566,6 +600,16 @@ impl ScanRange {
 }
 
 impl Source {
+    /// Returns one source at `cursor` for each group that has shards of `range`.
+    fn for_each_group(client: &Client, range: &ScanRange, cursor: &Bytes) -> Vec<Self> {
+        let topology = &client.context().topology;
+        let by_group = group_by(range.shards(client.registry().shards), |shard| topology.owner(shard));
+        by_group
+            .into_values()
+            .map(|shards| Self { shards, cursor: cursor.clone(), ..Self::default() })
+            .collect()
+    }
+
     /// Returns whether the source's next key is unknown, which blocks the merge.
     fn needs_refill(&self) -> bool {
         self.rows.is_empty() && !self.shards.is_empty()

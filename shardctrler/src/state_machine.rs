@@ -253,7 +253,8 @@ impl StateMachine for ShardCtrler {
 pub(crate) fn published_fence(backups: &Backups, latest: &ShardConfig) -> Option<Fence> {
     let cutover = backups.cutover.as_ref().filter(|_| latest.cluster_version >= SECOND)?;
     match cutover.state() {
-        // Until then the standby's restore may be abandoned, which leaves an empty cluster that serves clients.
+        // Until then the standby's restore may be abandoned, which leaves an empty cluster that serves
+        // clients.
         CutoverState::Done => {
             Some(Fence { successor: cutover.standby.clone(), endpoints: cutover.endpoints.clone() })
         }

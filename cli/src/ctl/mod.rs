@@ -203,7 +203,7 @@ pub async fn run(global: &GlobalArgs, command: CtlCommand) -> Result<()> {
     if let CtlCommand::LogLevel(args) = &command {
         return log_level::run(global, args).await;
     }
-    let client = connect::for_one_operation(global).await?;
+    let client = connect::for_one_admin_operation(global).await?;
     match command {
         CtlCommand::LogLevel(_) => unreachable!("it has run above"),
         CtlCommand::Query { num } => query(global, &client, num).await,

@@ -103,7 +103,7 @@ impl MigrationClient {
 
     async fn run<R: Redirect>(&self, call: LeaderCall<R>) -> Result<R> {
         let started = Instant::now();
-        let connect = || Box::pin(connect::for_many_operations(&self.global, 1));
+        let connect = || Box::pin(connect::for_admin_operations(&self.global));
         let client = self.client.get_or_try_init(connect).await?;
         Ok(call.run(&connect::with_remaining_timeout(&self.global, client, started)).await?)
     }

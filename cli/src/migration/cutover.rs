@@ -56,7 +56,7 @@ pub async fn run(global: &GlobalArgs, args: CutoverArgs) -> Result<()> {
         true => "cannot use the standby (omit --to and --force to cancel without it)",
         false => "cannot use the standby",
     })?;
-    let source = connect::for_many_operations(global, 1).await.context("cannot use the source")?.admin();
+    let source = connect::for_admin_operations(global).await.context("cannot use the source")?.admin();
     if let Some(standby) = standby.as_ref().filter(|_| !args.cancel) {
         return cut_over(global, &source, standby, Options { max_lag: args.max_lag, force: args.force })
             .await;
@@ -84,7 +84,7 @@ async fn connect_to_standby(global: &GlobalArgs, args: &CutoverArgs) -> Result<O
         };
         standby.load_credentials()?;
     }
-    Ok(Some(connect::for_many_operations(&standby, 1).await?.admin()))
+    Ok(Some(connect::for_admin_operations(&standby).await?.admin()))
 }
 
 /// Chooses what to print of a cutover's frequent progress reports.
@@ -156,10 +156,15 @@ async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options:
             format::millis(unavailable_ms)
         ))?;
     }
-    output::line(
-        "the standby is serving requests, and the source is fenced for good\n\
-         point your clients at the standby, and give it a backup schedule with a new URL",
-    )
+    output::line(format!(
+        "the standby is serving requests, and the source is fenced for good\n{}\n\
+         give the standby a backup schedule with a new URL",
+        match record.endpoints.join(",").as_str() {
+            "" => "point your clients at the standby".to_owned(),
+            endpoints =>
+                format!("the source refers clients to {endpoints}; keep it running until they all use those"),
+        }
+    ))
 }
 
 /// Says in which condition an error has left the source. `record` is `None` if that does not respond.

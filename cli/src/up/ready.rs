@@ -205,6 +205,7 @@ async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> R
         endpoints: global.endpoints.0.clone(),
         timeout: Some(JOIN_TIMEOUT),
         cluster: Some(dir.record.cluster),
+        follow_cutover: false,
         ..ClientOptions::default()
     };
     let client = Client::connect_with(options.relay(global.relay), &global.credentials.environment())

@@ -17,6 +17,7 @@
 //! The last attempt before a timeout is often a redirect or a refused connection, which explains nothing. The
 //! error therefore prefers a report of a missing quorum, and then a recent reason that the group has given.
 
+mod cutover;
 mod replies;
 mod select;
 
@@ -25,7 +26,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::progress::Deadline;
-use flotilla_proto::ctrl_v1::Fence;
 use flotilla_proto::kv_v1::Code;
 use flotilla_types::ShardId;
 use tokio::time::Instant;
@@ -52,6 +52,8 @@ pub(crate) struct CallOptions {
     pub is_write: bool,
     /// Whether a follower may serve the request.
     pub any_replica: bool,
+    /// Whether the call waits while the cluster is fenced, and leaves the cluster once it has a successor.
+    pub follows_cutover: bool,
     /// The timeout of each attempt in the first round. It doubles in each later round.
     pub attempt_timeout: Duration,
     pub deadline: Instant,
@@ -213,13 +215,12 @@ impl<'a> RetryState<'a> {
                 let denied = ClientError::Denied { endpoint: target.address.to_string(), detail };
                 return Some(Err(self.refusal_error(denied, operation())));
             }
+            AttemptOutcome::Refused { code: Code::Fenced, message, .. } => {
+                let error = self.on_fenced(target, message, operation())?;
+                return Some(Err(self.refusal_error(error, operation())));
+            }
             AttemptOutcome::Refused { code, gid, message } => {
-                let refused = match self.context.topology.view().registry.fence.clone() {
-                    Some(Fence { successor, endpoints }) if code == Code::Fenced && !endpoints.is_empty() => {
-                        ClientError::Replaced { operation: operation(), successor, endpoints }
-                    }
-                    _ => ClientError::Refused { operation: operation(), code, gid, message },
-                };
+                let refused = ClientError::Refused { operation: operation(), code, gid, message };
                 return Some(Err(self.refusal_error(refused, operation())));
             }
             AttemptOutcome::AdminRefused { code, message } => {

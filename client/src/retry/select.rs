@@ -126,8 +126,8 @@ impl RetryState<'_> {
         self.denied_gids.clear();
     }
 
-    /// Plans another attempt of a write that a short freeze has refused. Returns false if too little time is
-    /// left, because an attempt that the deadline cuts short would have an unknown outcome.
+    /// Plans another attempt of a call that a freeze or a fence has refused. Returns false if too little time
+    /// is left, because an attempt that the deadline cuts short would have an unknown outcome.
     ///
     /// The delay is a tenth of the time waited so far, so the write notices the thaw soon after it happens.
     pub(super) fn wait_for_thaw(&mut self, at_least: Duration) -> bool {

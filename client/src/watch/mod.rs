@@ -75,7 +75,8 @@ pub enum WatchItem {
     /// The list is complete. From here on, the items so far add up to each shard's keys at the cursor.
     ListDone,
     /// The changes of a shard were lost, so it is listed again, which ends with another `ListDone`. Discard
-    /// every key for which [`Watch::shard_of`] returns this shard, because it may have been deleted.
+    /// every key for which [`Watch::shard_of`] returns this shard, because it may have been deleted. After a
+    /// cutover, every shard of the new cluster is reset.
     Reset {
         /// The shard whose changes were lost.
         shard: ShardId,
@@ -224,7 +225,22 @@ enum Step {
 }
 
 impl Watch {
-    fn open(
+    async fn open(
+        client: &Client,
+        range: ScanRange,
+        options: WatchOptions,
+        mode: Mode,
+    ) -> Result<Self, ClientError> {
+        loop {
+            let pinned = client.pinned();
+            match Self::open_pinned(&pinned, range.clone(), options.clone(), mode).await {
+                Err(_) if pinned.has_successor() => {}
+                result => return result,
+            }
+        }
+    }
+
+    fn open_pinned(
         client: &Client,
         range: ScanRange,
         options: WatchOptions,
@@ -243,7 +259,12 @@ impl Watch {
             let resumed = from.as_ref().filter(|from| from.has_same_cluster(&cursor));
             if from.is_some() && resumed.is_none() {
                 if !relists {
-                    let detail = "the cursor is from another cluster, or from before a restore".to_owned();
+                    // The cursor may be from this cluster's successor, for which the request waits.
+                    if registry.fence.is_some() {
+                        Poller::current_positions(client, &options, shards).await?;
+                    }
+                    let detail = "the cursor is from another cluster, or from before a restore or a cutover"
+                        .to_owned();
                     return Err(ClientError::Compacted { detail });
                 }
                 steps.extend(shards.iter().map(|shard| Step::Return(WatchItem::Reset { shard: *shard })));
@@ -297,13 +318,36 @@ impl Watch {
         compacted.try_for_each(|(shard, _)| self.on_compacted(shard))
     }
 
+    /// Lists the range again in the cluster that has replaced the watch's, whose shards and feeds are new.
+    fn move_to_successor(&mut self) -> Result<(), ClientError> {
+        if !self.relists {
+            let detail =
+                "a cutover has replaced the cluster, which ends the cursors of its watches".to_owned();
+            return Err(ClientError::Compacted { detail });
+        }
+        let client = self.poller.client().pinned();
+        let options = self.poller.options().clone();
+        let registry = client.registry();
+        let shards = options.range.shards(registry.shards);
+        self.shards = registry.shards;
+        self.cursor = WatchCursor::new(&registry, &shards);
+        self.feeds = shards.iter().map(|shard| (*shard, Feed::unlisted(None))).collect();
+        self.steps = shards.iter().map(|shard| Step::Return(WatchItem::Reset { shard: *shard })).collect();
+        self.reset_shards.clear();
+        self.is_resumable = false;
+        self.is_listing = true;
+        self.poller = Poller::new(client, options, shards);
+        Ok(())
+    }
+
     /// Waits for the next item, without a time limit. The method is cancel-safe: if its future is dropped, no
     /// item is lost and the cursor does not change.
     ///
     /// # Errors
     /// An error ends the watch, and later calls return it again. [`Watch::cursor`] remains valid.
     ///
-    /// * [`ClientError::Compacted`] if a shard no longer has the changes after the cursor.
+    /// * [`ClientError::Compacted`] if a shard no longer has the changes after the cursor, or a cutover has
+    ///   replaced the cluster.
     /// * [`ClientError::Denied`] if the user may not read the whole range, or no longer may.
     /// * [`ClientError::Refused`] with [`Code::Invalid`](crate::Code::Invalid) if the cursor is ahead of a
     ///   shard.
@@ -317,8 +361,12 @@ impl Watch {
             if let Some(item) = self.take_item() {
                 return Ok(item);
             }
-            let response = self.poller.next(&self.feeds).await;
-            if let Err(error) = response.and_then(|response| self.on_response(response)) {
+            let result = match self.poller.next(&self.feeds).await {
+                Ok(response) => self.on_response(response),
+                Err(_) if self.poller.client().has_successor() => self.move_to_successor(),
+                Err(error) => Err(error),
+            };
+            if let Err(error) = result {
                 self.poller.stop();
                 self.error = Some(error);
             }
@@ -326,8 +374,9 @@ impl Watch {
     }
 
     /// Returns the position after the items that [`Watch::next`] has returned, or `None` while the first
-    /// list is incomplete. A consumer that stores it atomically with the effects of those items processes
-    /// each change exactly once. If it resumes while a shard is listed again, that shard is reset again.
+    /// list in a cluster is incomplete. A consumer that stores it atomically with the effects of those items
+    /// processes each change exactly once. If it resumes while a shard is listed again, that shard is reset
+    /// again.
     pub fn cursor(&self) -> Option<WatchCursor> {
         self.is_resumable.then(|| self.cursor.clone())
     }
@@ -349,9 +398,13 @@ impl Watch {
         Box::pin(async move {
             let client = self.poller.client();
             let shards = self.feeds.keys().copied().collect();
-            let positions = Poller::current_positions(client, self.poller.options(), shards).await?;
-            for (shard, feed) in &mut self.feeds {
-                feed.sync_version = positions[shard];
+            match Poller::current_positions(client, self.poller.options(), shards).await {
+                Ok(positions) => {
+                    self.feeds.iter_mut().for_each(|(shard, feed)| feed.sync_version = positions[shard])
+                }
+                // The new list satisfies the sync.
+                Err(_) if self.poller.client().has_successor() => self.move_to_successor()?,
+                Err(error) => return Err(error),
             }
             self.is_syncing = true;
             self.poller.interrupt(&self.feeds);

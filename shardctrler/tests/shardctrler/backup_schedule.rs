@@ -49,7 +49,11 @@ fn ids(records: &[BackupRecord]) -> Vec<u64> {
 impl Cluster {
     /// Returns a cluster at midnight, with an hourly schedule that keeps `keep` backups.
     pub fn new(keep: u32) -> Self {
-        let mut ctrler = TestCtrler::bootstrapped(Options::default(), 1, 1);
+        Self::at_version(flotilla_types::cluster_version::FIRST, keep)
+    }
+
+    pub fn at_version(cluster_version: u32, keep: u32) -> Self {
+        let mut ctrler = TestCtrler::bootstrapped_at(cluster_version, Options::default(), 1, 1);
         ctrler.apply(command::Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1] }] }));
         let group = ctrler.state_machine.live_groups().next().expect("the group has joined");
         let incarnation = group.incarnation;

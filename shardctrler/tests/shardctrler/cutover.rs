@@ -8,6 +8,7 @@ use flotilla_shardctrler::api::Recovery;
 use flotilla_shardctrler::api::access::Change;
 use flotilla_shardctrler::api::command::{self, Join, Lock, NewGroup};
 use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
+use flotilla_types::cluster_version::SECOND;
 
 use crate::backup_schedule::{Cluster, hourly};
 
@@ -20,7 +21,10 @@ fn continuous() -> BackupSchedule {
 
 /// Returns a source whose cutover is in `state`. Its last point is point 9 of chain 1.
 fn source_in(state: CutoverState) -> Cluster {
-    let mut source = Cluster::new(1);
+    advance(Cluster::new(1), state)
+}
+
+fn advance(mut source: Cluster, state: CutoverState) -> Cluster {
     source.set(Some(continuous()));
     let is_on_path =
         |next: &&CutoverState| **next <= state && (state <= Done || ![Committed, Done].contains(*next));
@@ -82,6 +86,17 @@ fn commit_and_cancel_exclude_each_other_and_done_is_final() {
         }
         let forced = change(&mut source_in(state), Cancelling, |it| it.force = true);
         assert_eq!(forced == Code::Ok, ![Done, Cancelling].contains(&state), "{state:?}");
+    }
+}
+
+#[test]
+fn registry_shows_the_fence_from_version_2_and_the_successor_once_it_is_done() {
+    for state in STATES {
+        assert_eq!(source_in(state).ctrler.state_machine.registry().fence, None, "{state:?}");
+        let source = advance(Cluster::at_version(SECOND, 1), state);
+        let successor = source.ctrler.state_machine.registry().fence.clone().map(|fence| fence.successor);
+        let expected = if state == Done { "b".repeat(32) } else { String::new() };
+        assert_eq!(successor, state.needs_fence().then_some(expected), "{state:?}");
     }
 }
 

@@ -95,6 +95,7 @@ fn continuous_backup() -> impl Strategy<Value = Kind> {
                 chain,
                 point,
                 force: flag,
+                endpoints: Vec::new(),
             }),
             9 => M::SetSchedule(c::SetSchedule { schedule: flag.then_some(schedule) }),
             10 => M::RecordPoint(c::RecordPoint {

@@ -353,6 +353,8 @@ fn fence_ends_waiting_requests_and_refuses_every_kind_of_command() {
         converged.unwrap_or_else(|error| panic!("{}", error.message));
         let run = async |command: &str| Connection::open(&world, 1).await.run(command).await;
         assert_eq!(run("INCR a").await, ":1");
+        // The client of an `Admin` does not wait for a cutover.
+        let client = client.admin().client().clone();
         let mut watch = client.watch(ScanRange::All, WatchOptions::default()).await.expect("a watch");
         let config = client.config().num;
         let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 6000, now_ms: 0, writes_wait: true };

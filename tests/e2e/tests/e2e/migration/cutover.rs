@@ -1,6 +1,9 @@
-//! The mistakes and disasters around a cutover that must not leave two writable clusters.
+//! The mistakes and disasters around a cutover that must not leave two writable clusters, and the
+//! certificates with which clients follow it.
 
-use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard, shards_of};
+use flotilla_client::access::{Grant, Permission};
+use flotilla_client::{Client, ClientOptions, Environment, ErrorKind, Tls};
+use flotilla_e2e::cluster::{Cluster, binary, eventually, key_in_shard, secure, shards_of};
 use flotilla_e2e::migration_fixture::TIMEOUT;
 
 const SHARDS: u32 = 2;
@@ -67,4 +70,76 @@ async fn neither_a_promotion_nor_a_recovery_opens_a_second_cluster() {
     cancel(&["--force"]).await.expect(0, &["cancelled"]);
     source.flotilla(&["put", &key, "accepted"]).await.expect(0, &[]);
     source.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_follow_only_a_successor_whose_certificate_they_trust() {
+    let start = async |shards| {
+        let cluster = Cluster::builder().nodes(1).controllers(1).shards(shards).secure().start().await;
+        cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+        cluster
+    };
+    let source = Box::pin(start(SHARDS)).await;
+    let standby = Box::pin(start(SHARDS + 1)).await;
+    let grants = [Permission::Read, Permission::Write].map(|it| Grant::new(it, "")).into();
+    let token = secure::add_user(&source.client().await, "app", grants).await;
+    let url = source.backup_url("continuous");
+    source.flotilla(&["backup", "schedule", &url, "--continuous=1s"]).await.expect(0, &[]);
+    until_printed(&standby, &["restore", &url, "--follow"], "is a standby").await;
+
+    let file = |name: &str| source.dir().join(name).display().to_string();
+    let [old_ca, new_ca] =
+        [&source, &standby].map(|it| std::fs::read(it.certs_dir().join("ca.crt")).unwrap());
+    std::fs::write(file("old.crt"), &old_ca).unwrap();
+    std::fs::write(file("both.crt"), [old_ca, new_ca].concat()).unwrap();
+    let tls = Tls::client(file("old.crt").as_ref(), None).unwrap();
+    let options = ClientOptions::new(source.endpoints()).tls(tls).token(token.parse().unwrap());
+    let client = Client::connect_with(options.timeout(TIMEOUT), &Environment::real()).await.unwrap();
+    client.put("key", "old").await.unwrap();
+    let run_as_app = async |ca_file: &str, arguments: &[&str]| {
+        let endpoints = source.endpoints().join(",");
+        let global =
+            ["--endpoints", &endpoints, "--timeout=60s", "--token", &token, "--ca-cert", &file(ca_file)];
+        binary::run(&[&global, arguments].concat()).await
+    };
+
+    let operator = async {
+        let has_started = async || {
+            let is_locked = client.get("lock").await.unwrap().is_some();
+            (is_locked && std::fs::exists(file("cursor")).unwrap()).then_some(()).ok_or(String::new())
+        };
+        eventually("the lock and the watch have started", TIMEOUT, has_started).await;
+        let to = standby.as_root(&[]).into_iter().map(|flag| flag.replacen("--", "--to-", 1));
+        let to: Vec<_> = to.chain([format!("--to={}", standby.endpoints().join(","))]).collect();
+        let cutover: Vec<_> =
+            ["migration", "cutover"].into_iter().chain(to.iter().map(String::as_str)).collect();
+        source.flotilla(&cutover).await.expect(0, &["refers clients to", &standby.endpoints()[0]]);
+
+        assert_eq!(client.put("key", "untrusted").await.unwrap_err().kind(), ErrorKind::Tls);
+        run_as_app("old.crt", &["get", "key"]).await.expect(1, &["append its ca.crt"]);
+        source.flotilla(&["ctl", "join", "2=1"]).await.expect(1, &["fenced"]);
+        std::fs::copy(file("both.crt"), file("old.crt")).unwrap();
+        let get = async || client.get("key").await.map_err(|error| error.to_string());
+        assert_eq!(eventually("the client has followed", TIMEOUT, get).await.unwrap().value, "old");
+        let has_listed = async || {
+            let version = client.put("key", "new").await.unwrap().version;
+            std::fs::exists(file("watched")).unwrap().then_some(()).ok_or(format!("version {version}"))
+        };
+        eventually("the watch has seen a change", TIMEOUT, has_listed).await;
+    };
+    let watch = async {
+        let arguments = ["watch", "key", "--list", "--count=1", "--cursor-file", &file("cursor")];
+        let output = run_as_app("both.crt", &arguments).await;
+        std::fs::write(file("watched"), "").unwrap();
+        output
+    };
+    let script = format!("until [ -e {} ]; do sleep 0.1; done", file("watched"));
+    let lock =
+        async { run_as_app("both.crt", &["lock", "lock", "--ttl=5m", "--", "sh", "-c", &script]).await };
+    let ((), watched, locked) = tokio::join!(Box::pin(operator), Box::pin(watch), Box::pin(lock));
+    watched.expect(0, &["reset_shard\t2", "put\tkey\tnew"]);
+    assert_eq!(locked.expect(0, &[]).stderr, "");
+    assert_eq!(client.get("lock").await.unwrap(), None, "the lock was released in the successor");
+    source.finish().await;
+    standby.finish().await;
 }

@@ -132,7 +132,8 @@ async fn migrate(megabytes: u64, timeout: Duration) {
     page.set("NEW", new.endpoints().join(","));
     page.set("CERTS", new.certs_dir().display().to_string());
     let bank = Bank {
-        old: client,
+        // The client of an `Admin` does not follow the cutover.
+        old: client.admin().client().clone(),
         new: OnceCell::new(),
         expected: RefCell::default(),
         transfers: Default::default(),
