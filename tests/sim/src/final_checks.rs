@@ -6,6 +6,7 @@ use flotilla_checker::invariants::non_vacuity::{self, MinimumActivity};
 use flotilla_checker::invariants::reply_fields;
 use flotilla_checker::{CheckLimits, check_enough_decided, check_history_with_limits, report, txn};
 
+use crate::continuous::followed;
 use crate::migration_workload;
 use crate::nemesis::NO_EFFECT_PREFIX;
 use crate::plan::SimPlan;
@@ -80,11 +81,19 @@ pub fn check(
     healed_ns: Option<u64>,
 ) -> Vec<Violation> {
     let returned = healed_ns.map(|healed_ns| non_vacuity::returned_before(history, healed_ns));
-    let limits = CheckLimits { shards: Some(world.plan.shards), ..CheckLimits::default() };
+    let fenced_ns = world.chains.lock().fenced_ns;
+    let shards = fenced_ns.is_none().then_some(world.plan.shards);
+    let limits = CheckLimits { shards, ..CheckLimits::default() };
     let mut dumps = read_dumps(world);
-    dumps.extend(world.chains.lock().finish(world, history));
+    dumps.extend(world.chains.lock().finish(world));
     let mut history = history.to_vec();
-    let txn_verdicts = txn::check(lines, &dumps);
+    let txn_verdicts = match fenced_ns {
+        None => txn::check(lines, &dumps),
+        Some(fenced_ns) => {
+            followed::operations(world, &mut history);
+            txn::check(&followed::transactions(world, lines, fenced_ns), &dumps)
+        }
+    };
     txn_verdicts.counts.iter().for_each(|(name, count)| world.count(name, *count));
     let mut violations: Vec<Violation> = txn_verdicts.violations().cloned().collect();
     for dump in &dumps {

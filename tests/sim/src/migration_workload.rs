@@ -55,7 +55,7 @@ pub struct StartedMigration {
 
 /// A client that runs one cloud migration at a time.
 pub struct MigrationWorkload {
-    world: Arc<World>,
+    pub(crate) world: Arc<World>,
     env: Environment,
     rng: Rng,
     migrations_started: u64,

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::migration_workload::{MigrationWorkload, StartedMigration, unlimited_options, url};
-use crate::world::{CLUSTER, World};
+use crate::world::World;
 
 /// The key prefix of the scheduled backups.
 const PREFIX: &str = "scheduled/";
@@ -147,7 +147,7 @@ pub async fn set(
     let never = CancellationToken::new();
     let call = client.call_leader(&never, |mut grpc| {
         let request = request.clone();
-        async move { grpc.set_schedule(with_identity(request, Some(CLUSTER))).await }
+        async move { grpc.set_schedule(with_identity(request, Some(client.world.cluster()))).await }
     });
     match timeout(TIME_LIMIT, call).await {
         Ok(Some(response)) if response.code() == ChangeCode::Accepted => Ok(()),

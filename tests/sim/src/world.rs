@@ -30,7 +30,9 @@ use crate::disk::image::DiskImage;
 use crate::host::{Crash, Host, NodeIncarnation, NodeStatus};
 use crate::host_disk::HostDisk;
 use crate::migration_workload::StartedMigration;
-use crate::net::{ByteStream, FIRST_CLIENT_HOST, HostId, HostNetwork, SimNet, address, peer_address};
+use crate::net::{
+    ByteStream, FIRST_CLIENT_HOST, HostId, HostNetwork, SimNet, address, forwarded_address, peer_address,
+};
 use crate::objstore::SimObjectStore;
 use crate::plan::{FaultClass, SimPlan};
 use crate::trace::Trace;
@@ -74,6 +76,8 @@ pub struct World {
     pub stopwatch: Stopwatch,
     /// The failpoints and probes, shared by all nodes.
     pub failpoints: Failpoints,
+    /// The number of clusters that were created before this one.
+    number: u16,
     hosts: BTreeMap<HostId, Host>,
     /// The hosts that are not part of the cluster at the moment.
     absent_hosts: Mutex<std::collections::BTreeSet<HostId>>,
@@ -97,14 +101,19 @@ impl World {
         Arc::new(Self::build(plan, trace, dir))
     }
 
-    /// Creates the world of another cluster, which shares only the object store, the trace and the time.
+    /// Creates the world of another cluster, which shares only the object store, the trace and the time. The
+    /// hosts of this world reach its nodes at the addresses that those advertise.
     pub fn second_cluster(&self, plan: SimPlan) -> Arc<Self> {
-        Arc::new(Self {
+        let cluster = ClusterId(self.cluster().0 + 1);
+        let second = Arc::new(Self {
             object_store: self.object_store.clone(),
             stopwatch: self.stopwatch.clone(),
-            reset: Mutex::new(Some(ClusterReset { cluster: ClusterId(CLUSTER.0 + 1), shards: plan.shards })),
+            reset: Mutex::new(Some(ClusterReset { cluster, shards: plan.shards })),
+            number: self.number + 1,
             ..Self::build(plan, self.trace.clone(), PathBuf::from("/second"))
-        })
+        });
+        self.net.next_cluster.get_or_init(|| (second.number, second.net.clone()));
+        second
     }
 
     fn build(plan: SimPlan, trace: Arc<Trace>, dir: PathBuf) -> Self {
@@ -132,6 +141,7 @@ impl World {
             history: Arc::default(),
             stopwatch: Stopwatch::start(),
             failpoints,
+            number: 0,
             hosts,
             absent_hosts: Mutex::default(),
             polls: AtomicU64::new(0),
@@ -540,9 +550,9 @@ impl World {
             cluster: self.cluster(),
             dir: self.host(id).disk.dir().to_owned(),
             listen: address(id).parse().expect("a node's address is a valid socket address"),
-            advertise: None,
+            advertise: (self.number > 0).then(|| forwarded_address(id, self.number)),
             peer_listen: None,
-            peer_advertise: None,
+            peer_advertise: (self.number > 0).then(|| peer_address(id)),
             http: None,
             redis: None,
             redis_advertise: None,

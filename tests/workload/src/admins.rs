@@ -123,8 +123,9 @@ impl AdminWorker {
 
     /// Executes one random operation, and returns its name if it succeeded.
     async fn run_one_op(&self, client: &Client, rng: &Rng) -> Option<&'static str> {
-        let config = client.config();
-        let registry = client.registry();
+        // After a cutover, `client` has the topology of another cluster than its `Admin`.
+        let config = client.admin().client().config();
+        let registry = client.admin().client().registry();
         let is_behind = registry.groups.iter().any(|group| {
             group.gid != 0
                 && matches!(group.state(), GroupState::Live | GroupState::Leaving)

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use flotilla_checker::history::{ByteString, OpOutcome, Operation};
+use flotilla_checker::history::ByteString;
 use flotilla_checker::invariants::dump_consistency::DumpContents;
 use flotilla_dump::{
     Base, CONTINUOUS_PREFIX, DumpReader, MANIFEST_NAME, Manifest, Point, RowKind, ShardRows,
@@ -62,10 +62,8 @@ pub(crate) struct ChainLog {
     /// The keys of all manifests, in the order in which they were written.
     manifests: Vec<String>,
     has_failed: bool,
-    /// When the standby of a cutover first acknowledged a write.
-    pub(super) cutover_ns: Option<u64>,
-    /// The point at which it opened.
-    pub(super) cutover_point: Option<PointId>,
+    /// In a run with a cutover, a time at which the source was fenced and no client had left it yet.
+    pub(crate) fenced_ns: Option<u64>,
 }
 
 impl ChainLog {
@@ -179,6 +177,11 @@ impl ChainLog {
         self.points.keys().copied().filter(has_base).collect()
     }
 
+    /// Records the point at which a cutover has opened the target.
+    pub(super) fn set_cutover_point(&mut self, id: PointId) {
+        self.fenced_ns = self.points.get(&id).map(|logged| logged.written_ns);
+    }
+
     /// Returns the Unix time of a point, if it has been written.
     pub(super) fn time_ms(&self, id: PointId) -> Option<u64> {
         self.points.get(&id).map(|logged| logged.point.time_ms)
@@ -230,27 +233,16 @@ impl ChainLog {
         Ok(dump)
     }
 
-    /// Checks that the source served nothing after a cutover, and returns the dumps for the history checkers.
-    pub(crate) fn finish(&self, world: &World, history: &[Operation]) -> Vec<DumpContents> {
-        let cutover_ns = self.cutover_ns.unwrap_or(u64::MAX);
-        let is_late = |it: &&Operation| it.called_ns > cutover_ns && matches!(it.outcome, OpOutcome::Ok(_));
-        if let Some(late) = history.iter().find(is_late) {
-            world.record_violation(CHECKER, format!("the standby was open when the source served {late:?}"));
-        }
+    /// Returns the dumps for the history checkers.
+    pub(crate) fn finish(&self, world: &World) -> Vec<DumpContents> {
         let dumps = self.dumps().unwrap_or_else(|error| {
             world.record_violation(CHECKER, format!("{error:#}"));
             BTreeMap::new()
         });
-        // The point of a cutover must also pass for a dump that was taken after the source's last operation.
-        let last = self.cutover_point.and_then(|id| dumps.get(&id)).map(|dump| DumpContents {
-            requested_ns: world.stopwatch.now_ns(),
-            done_ns: world.stopwatch.now_ns(),
-            ..dump.clone()
-        });
         world.count("points_checked", dumps.len() as u64);
         world.count("chains_broken", self.points.keys().filter(|id| id.1 == 0).skip(1).count() as u64);
         world.count("bases_deleted", self.bases.values().filter(|base| base.is_deleted).count() as u64);
-        dumps.into_values().chain(last).collect()
+        dumps.into_values().collect()
     }
 }
 

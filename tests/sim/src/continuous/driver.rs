@@ -3,7 +3,7 @@
 //! Random faults rarely hit the few milliseconds between two steps of a promotion or a cutover. The driver
 //! therefore interrupts its first commands at a chosen step, and cancels them or kills a leader there.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -167,6 +167,7 @@ impl<'a> Driver<'a> {
     async fn cut_over(&self, start: Instant) -> Result<(), RunError> {
         let world = &self.source.world;
         self.follow(start).await;
+        let is_target_writable = Cell::new(false);
         let commands = async {
             for _ in 0..self.rng.range(0, 3) {
                 Box::pin(self.interrupt_cutover()).await;
@@ -176,10 +177,10 @@ impl<'a> Driver<'a> {
             } else {
                 self.run_cutover().await;
             }
-            while world.chains.lock().cutover_ns.is_none() {
+            while !is_target_writable.get() {
                 sleep(POLL_INTERVAL).await;
             }
-            // The source's clients keep trying, also with a new leader.
+            // The source must go on refusing writes, also with a new leader.
             self.kill_leader(world, 1).await;
             sleep(Duration::from_secs(1)).await;
             world.count("cutovers", 1);
@@ -190,7 +191,7 @@ impl<'a> Driver<'a> {
                 self.published().await;
             }
             self.first_write(self.target).await;
-            world.chains.lock().cutover_ns = Some(world.stopwatch.now_ns());
+            is_target_writable.set(true);
             self.first_write(self.source).await;
         };
         tokio::select! {

@@ -5,9 +5,10 @@
 //!                                            (chain_log)                   (driver)
 //! ```
 //!
-//! The driver opens the target in one of three ways, beginning while the faults last. The target must then
-//! hold exactly the keys of its point. After a cutover, that point must have every acknowledged write, the
-//! source must serve nothing, and the source's last writes must have no effect when sent to the target.
+//! The driver opens the target in one of three ways, beginning while the faults last. After a restore or
+//! a promotion, the target must hold exactly the keys of its point. After a cutover, the clients go on in the
+//! target by themselves ([`followed`]), the source must accept no write, and the source's last writes must
+//! have no effect when sent to the target.
 //! Otherwise the healed source must add points, and must stop archiving when its schedule is removed.
 //!
 //! Not covered: encryption, clock resets, recoveries, and a cutover's refusal of conflicting users.
@@ -15,6 +16,7 @@
 mod archiver_faults;
 pub(crate) mod chain_log;
 mod driver;
+pub(crate) mod followed;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,7 +90,8 @@ pub(crate) async fn run(
     let _tasks = run::spawn_background_tasks(&target);
     let phases = async {
         target.host_ids().into_iter().for_each(|id| target.start(id));
-        let source = Cluster { world: world.clone(), client };
+        // The operator's client does not follow the cutover.
+        let source = Cluster { world: world.clone(), client: client.admin().client().clone() };
         let client = Box::pin(run::bootstrap(&target, &target.workload_context(), usize::MAX)).await?;
         Box::pin(run_phases(&source, &Cluster { world: target.clone(), client }, context, scenario)).await
     };
@@ -185,7 +188,10 @@ async fn run_phases(
     let (healed_ns, point) = tokio::join!(Box::pin(faults), Box::pin(driver.open_target(scenario)));
     let outcome = async {
         let point = point?;
-        Box::pin(check_target(world, target, point, scenario)).await?;
+        match scenario {
+            Scenario::Cutover => Box::pin(replay_writes(world, target, point)).await,
+            Scenario::Restore | Scenario::Promote => Box::pin(compare_target(world, target, point)).await?,
+        }
         Box::pin(users.check_target(&target.world, &target.client, scenario)).await?;
         if scenario != Scenario::Cutover {
             Box::pin(end_backup(world, &rng)).await?;
@@ -201,48 +207,38 @@ async fn run_phases(
 
     run_status::enter_phase("convergence");
     Box::pin(wait_for_convergence(world, &source.client)).await?;
-    if scenario != Scenario::Cutover {
-        let read = final_reads(context, run::FIRST_READER_CLIENT, stats.keys, TIME_LIMIT).await;
-        read.map_err(|error| RunError::new("liveness", error))?;
-        Box::pin(txns.finish(TIME_LIMIT)).await.map_err(|reason| RunError::new("liveness", reason))?;
-    }
+    Box::pin(wait_for_convergence(&target.world, &target.client)).await?;
+    world.count("pages_restored", Box::pin(queues::check_restored(&target.world)).await?);
+    Box::pin(run::write_to_every_shard(&target.world, &target.client)).await?;
+    let read = final_reads(context, run::FIRST_READER_CLIENT, stats.keys, TIME_LIMIT).await;
+    read.map_err(|error| RunError::new("liveness", error))?;
+    Box::pin(txns.finish(TIME_LIMIT)).await.map_err(|reason| RunError::new("liveness", reason))?;
     Box::pin(queues.finish(if scenario == Scenario::Cutover { &target.world } else { world })).await?;
     Ok(healed_ns)
 }
 
-/// Checks that the target holds exactly `point`, and accepts writes.
-async fn check_target(
-    source: &World,
-    target: &Cluster,
-    point: PointId,
-    scenario: Scenario,
-) -> Result<(), RunError> {
-    let Cluster { world, client } = target;
+/// Checks that the target holds exactly `point`.
+async fn compare_target(source: &World, target: &Cluster, point: PointId) -> Result<(), RunError> {
     run_status::enter_phase("target checks");
     let dumps = source.chains.lock().dumps().map_err(|error| RunError::new(CHECKER, error))?;
     let unknown = || RunError::new(CHECKER, format!("the target is at point {point:?}, which has no base"));
     let dump = dumps.get(&point).ok_or_else(unknown)?;
-    let compare = async |when: &str| {
-        Box::pin(wait_for_convergence(world, client)).await?;
-        restore_workload::find_mismatch(world, dump).map_or(Ok(()), |mismatch| {
-            Err(RunError::new(
-                CHECKER,
-                format!("{when}, the target differs from point {point:?}: {mismatch}"),
-            ))
-        })
-    };
-    compare("after it has opened").await?;
-    if scenario == Scenario::Cutover {
-        source.chains.lock().cutover_point = Some(point);
-        let rng = world.rng.fork("retries", 0);
-        for (sender, write) in (0..REPLAYED_WRITES).map_while(|_| source.net.writes.take_random(&rng)) {
-            Box::pin(stale_replay::replay_write(world, sender, write)).await;
-        }
-        compare("after retries of the source's writes").await?;
-    }
-    source.count("pages_restored", Box::pin(queues::check_restored(world)).await?);
+    Box::pin(wait_for_convergence(&target.world, &target.client)).await?;
     source.count("rows_restored_from_points", dump.rows.len() as u64);
-    Box::pin(run::write_to_every_shard(world, client)).await
+    restore_workload::find_mismatch(&target.world, dump).map_or(Ok(()), |mismatch| {
+        Err(RunError::new(CHECKER, format!("the target differs from point {point:?}: {mismatch}")))
+    })
+}
+
+/// Sends the source's last writes to the target again. The history checkers detect one that applies twice.
+/// Clients rarely do so themselves, because the fenced source still answers their retries.
+async fn replay_writes(source: &World, target: &Cluster, point: PointId) {
+    run_status::enter_phase("target checks");
+    source.chains.lock().set_cutover_point(point);
+    let rng = target.world.rng.fork("retries", 0);
+    for (sender, write) in (0..REPLAYED_WRITES).map_while(|_| source.net.writes.take_random(&rng)) {
+        Box::pin(stale_replay::replay_write(&target.world, sender, write)).await;
+    }
 }
 
 /// Checks that the source still adds points, and that it stops archiving without its schedule.

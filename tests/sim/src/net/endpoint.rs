@@ -38,7 +38,7 @@ impl HostNetwork {
         let connections = Connections::new(move |address, class| {
             let last_progress = LastProgress::default();
             caller_progress.lock().insert((address.to_owned(), class), last_progress.clone());
-            let net = caller_net.clone();
+            let (net, address) = super::forward(&caller_net, address);
             let alive = caller_alive.clone();
             let caller = Caller {
                 net,

@@ -34,6 +34,8 @@ mod state;
 mod streaming;
 mod write_capture;
 
+use std::sync::Arc;
+
 pub(crate) use byte_stream::ByteStream;
 pub use endpoint::HostNetwork;
 pub use link_faults::LinkFaults;
@@ -47,6 +49,9 @@ pub type HostId = u64;
 /// The host id of client 0.
 pub const FIRST_CLIENT_HOST: HostId = 1000;
 
+/// The port below those of [`forwarded_address`].
+const FORWARDED_PORT_BASE: u16 = 60_000;
+
 /// Returns the client address of a node.
 pub fn address(node: HostId) -> String {
     format!("{}:7100", ip(node))
@@ -55,6 +60,27 @@ pub fn address(node: HostId) -> String {
 /// Returns the peer address of a node, which is the default for its client address.
 pub fn peer_address(node: HostId) -> String {
     format!("{}:7400", ip(node))
+}
+
+/// Returns the client address that a node of a later cluster advertises. Each cluster has its own network
+/// with the same addresses, so the port says which one is meant, as with port forwarding.
+pub(crate) fn forwarded_address(node: HostId, cluster_number: u16) -> String {
+    format!("{}:{}", ip(node), FORWARDED_PORT_BASE + cluster_number)
+}
+
+/// Returns the network and the address that a host of `net` reaches at `address`.
+fn forward(net: &Arc<SimNet>, address: &str) -> (Arc<SimNet>, String) {
+    let parse = |(ip, port): (&str, &str)| {
+        Some((format!("{ip}:7100"), port.parse::<u16>().ok()?.checked_sub(FORWARDED_PORT_BASE)?))
+    };
+    let Some((address, number)) = address.rsplit_once(':').and_then(parse) else {
+        return (net.clone(), address.to_owned());
+    };
+    let mut net = net;
+    while let Some((_, next)) = net.next_cluster.get().filter(|(next_number, _)| *next_number <= number) {
+        net = next;
+    }
+    (net.clone(), address)
 }
 
 fn ip(node: HostId) -> String {

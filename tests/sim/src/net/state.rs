@@ -1,7 +1,7 @@
 //! The shared state of the network: listeners, blocked links and calls in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_env::pausable_process::Process;
@@ -39,6 +39,8 @@ pub struct SimNet {
     pub messages: MessageLog,
     /// The acknowledged client writes, if capturing is enabled.
     pub writes: WriteCapture,
+    /// The number and the network of the cluster that was created after this one.
+    pub(crate) next_cluster: OnceLock<(u16, Arc<SimNet>)>,
     retransmit_rng: Rng,
     changed: Notify,
 }
@@ -135,6 +137,7 @@ impl SimNet {
             trace,
             messages,
             writes: WriteCapture::default(),
+            next_cluster: OnceLock::new(),
             retransmit_rng,
             changed,
         })

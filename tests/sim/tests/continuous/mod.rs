@@ -1,5 +1,6 @@
 //! Short runs with a continuous backup and a second cluster. The checks are in `src/continuous`.
 
+mod following;
 mod scripted;
 
 use std::collections::BTreeMap;
@@ -27,6 +28,13 @@ fn interrupted_cutover_loses_no_write_and_applies_retries_once() {
     let names =
         ["cutovers", "event_cutover_interrupted", "standbys_abandoned", "writes_retried_after_cutover"];
     assert_seeds_reach(1..=3, &flags, &names);
+}
+
+#[test]
+fn clients_and_watchers_follow_a_cutover_under_crashes() {
+    let flags = format!("--continuous cutover --classes crash --with crash {SMALL}");
+    let flags = flags.replace("--watchers 0", "--watchers 4");
+    assert_seeds_reach(1..=2, &flags, &["operations_followed", "watchers_followed"]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_admin::cutover;
-use flotilla_client::{Client, ErrorKind};
+use flotilla_client::{Client, Code, ErrorKind};
 use flotilla_cloud_migration::{BackupSchedule, CutoverState, JobTarget};
 use flotilla_node::NodeSettings;
 use flotilla_proto::restore_v1::RunRequest;
@@ -29,12 +29,12 @@ const PREFIX: &str = "live/";
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
 
-struct Cluster {
-    world: Arc<World>,
-    client: Client,
+pub(super) struct Cluster {
+    pub world: Arc<World>,
+    pub client: Client,
 }
 
-async fn start(world: Arc<World>) -> Cluster {
+pub(super) async fn start(world: Arc<World>) -> Cluster {
     tokio::spawn(world.net.clone().keep_alive());
     world.host_ids().into_iter().for_each(|id| world.start(id));
     let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), usize::MAX)).await;
@@ -42,7 +42,7 @@ async fn start(world: Arc<World>) -> Cluster {
     Cluster { world, client }
 }
 
-async fn restore(cluster: &Cluster, request: RunRequest) -> Result<(), String> {
+pub(super) async fn restore(cluster: &Cluster, request: RunRequest) -> Result<(), String> {
     match Box::pin(request_restore(&cluster.world.client_env(1), 1, request)).await {
         RestoreOutcome::Done => Ok(()),
         RestoreOutcome::Failed(reason) => Err(reason),
@@ -63,19 +63,23 @@ async fn source_and_target(base_interval_ms: u64, releases: [SupportedVersions; 
     let world = World::new(source_plan, Arc::new(Trace::new(None).unwrap()), PathBuf::from("/sim"));
     let source = start(world.clone()).await;
     let target = start(world.second_cluster(SimPlan { seed: 2, shards: 3, ..target_plan })).await;
+    start_backup(&world, PREFIX, base_interval_ms).await;
+    (source, target)
+}
+
+pub(super) async fn start_backup(world: &Arc<World>, prefix: &str, base_interval_ms: u64) {
     let schedule = BackupSchedule {
-        target: Some(JobTarget { url: url(PREFIX), ..JobTarget::default() }),
+        target: Some(JobTarget { url: url(prefix), ..JobTarget::default() }),
         interval_ms: base_interval_ms,
         keep: 1,
         point_interval_ms: 1000,
         ..BackupSchedule::default()
     };
     schedule_workload::set(&MigrationWorkload::new(world.clone()), 1, Some(schedule)).await.unwrap();
-    wait_until("the first base", || controller_state(&world).0.chain.filter(|chain| chain.base != 0)).await;
-    (source, target)
+    wait_until("the first base", || controller_state(world).0.chain.filter(|chain| chain.base != 0)).await;
 }
 
-async fn source_and_standby(releases: [SupportedVersions; 2]) -> (Cluster, Cluster) {
+pub(super) async fn source_and_standby(releases: [SupportedVersions; 2]) -> (Cluster, Cluster) {
     let (source, standby) = Box::pin(source_and_target(3_600_000, releases)).await;
     restore(&standby, RunRequest { url: url(PREFIX), follow: true, ..RunRequest::default() }).await.unwrap();
     (source, standby)
@@ -184,6 +188,9 @@ async fn standby_follows_a_source_with_another_cluster_version() {
         let (source, standby) = Box::pin(source_and_standby(releases)).await;
         Box::pin(assert_cutover_keeps_a_write(&source, &standby)).await;
         assert_eq!(replica_versions(&standby.world), [releases[1].max; 3]);
+        // Only cluster version 2 names a successor. Without one, a client does not wait.
+        let refusal = source.client.get("key").await.err().map(|error| error.kind());
+        assert_eq!(refusal, (releases[0] == PREVIOUS).then_some(ErrorKind::Refused(Code::Fenced)));
     }
 }
 

@@ -39,6 +39,8 @@ pub(super) struct Watcher {
     /// The watcher's id in the history.
     id: u64,
     view: WatchView,
+    /// The number of shards with which `view` was opened.
+    shards: u32,
     /// The serialized cursor to resume from. Without one, the watcher starts over.
     saved_cursor: Option<Vec<u8>>,
 }
@@ -74,6 +76,7 @@ impl Watcher {
             rng,
             id: 0,
             view: WatchView::default(),
+            shards: 0,
             saved_cursor: None,
         }
     }
@@ -103,7 +106,7 @@ impl Watcher {
     /// Opens or resumes the watch and follows it for a while. Returns whether the watcher is done.
     async fn watch_once(&mut self, client: &Client) -> Result<bool, ClientError> {
         let mut watch = Box::pin(self.open(client)).await?;
-        let mut result = self.follow(&mut watch).await.map(|()| false);
+        let mut result = self.follow(client, &mut watch).await.map(|()| false);
         if result.is_ok() && self.finishing.is_cancelled() {
             result = Box::pin(self.settle(client, &mut watch)).await.map(|()| true);
         }
@@ -126,26 +129,31 @@ impl Watcher {
         if self.saved_cursor.is_some() {
             self.record(Watched::Resumed);
         } else {
-            self.id = self.context.new_client_id();
-            self.record(Watched::Opened {
-                called_ns,
-                prefix: self.prefix.clone().into(),
-                lists: self.lists,
-                shards: client.registry().shards,
-                retention_ns: u64::try_from(self.options.retention.as_nanos()).unwrap_or(u64::MAX),
-            });
+            self.record_opened(client, called_ns);
         }
         self.record_cursor(&watch);
         Ok(watch)
     }
 
+    fn record_opened(&mut self, client: &Client, called_ns: u64) {
+        self.id = self.context.new_client_id();
+        self.shards = client.registry().shards;
+        self.record(Watched::Opened {
+            called_ns,
+            prefix: self.prefix.clone().into(),
+            lists: self.lists,
+            shards: self.shards,
+            retention_ns: u64::try_from(self.options.retention.as_nanos()).unwrap_or(u64::MAX),
+        });
+    }
+
     /// Records items until it is time to stop, which may be between two events of one response.
-    async fn follow(&mut self, watch: &mut Watch) -> Result<(), ClientError> {
+    async fn follow(&mut self, client: &Client, watch: &mut Watch) -> Result<(), ClientError> {
         let stop_at = Instant::now() + self.rng.duration(RUN_TIME);
         let mut syncs = self.rng.permille(500);
         loop {
             if std::mem::take(&mut syncs) {
-                self.sync(watch).await?;
+                self.sync(client, watch).await?;
             }
             let can_stop = !watch.is_listing();
             if can_stop && self.rng.permille(10) {
@@ -157,19 +165,19 @@ impl Watcher {
                 () = sleep_until(stop_at), if can_stop => return Ok(()),
                 item = watch.next() => item?,
             };
-            self.record_item(watch, item);
+            self.record_item(client, watch, item);
             syncs = self.rng.permille(20);
         }
     }
 
     /// Records items up to a sync.
-    async fn sync(&mut self, watch: &mut Watch) -> Result<(), ClientError> {
+    async fn sync(&mut self, client: &Client, watch: &mut Watch) -> Result<(), ClientError> {
         let called_ns = self.context.stopwatch().now_ns();
         Box::pin(watch.sync()).await?;
         loop {
             match watch.next().await? {
                 WatchItem::Synced => break,
-                item => self.record_item(watch, item),
+                item => self.record_item(client, watch, item),
             }
         }
         self.record(Watched::Synced { called_ns });
@@ -184,7 +192,7 @@ impl Watcher {
             let rows = scan_all_pages(client, &self.prefix, 1000).await?.into_iter();
             let versions: BTreeMap<_, _> =
                 rows.filter_map(|(key, row)| Some((ByteString(key), row.version?))).collect();
-            self.sync(watch).await?;
+            self.sync(client, watch).await?;
             if self.view.difference(&versions).is_none() || Instant::now() >= deadline {
                 self.record(Watched::FinalState { versions });
                 return Ok(());
@@ -193,7 +201,7 @@ impl Watcher {
         }
     }
 
-    fn record_item(&mut self, watch: &Watch, item: WatchItem) {
+    fn record_item(&mut self, client: &Client, watch: &Watch, item: WatchItem) {
         match item {
             WatchItem::Event(event)
                 if self.range == ScanRange::All && !event.key.starts_with(self.prefix.as_bytes()) => {}
@@ -218,6 +226,10 @@ impl Watcher {
             WatchItem::ListDone => {
                 self.record(Watched::ListDone);
                 self.record_cursor(watch);
+            }
+            // After a cutover to another number of shards, the view starts again.
+            WatchItem::Reset { .. } if client.registry().shards != self.shards => {
+                self.record_opened(client, self.context.stopwatch().now_ns());
             }
             WatchItem::Reset { shard } => self.record(Watched::Reset { shard: shard.get() }),
             WatchItem::Progress | WatchItem::Synced => {}
