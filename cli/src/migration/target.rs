@@ -25,9 +25,7 @@ pub fn parse_url(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     let path = std::path::absolute(text).map_err(|error| error.to_string())?;
-    // Parsing the URL again removes `..` and a trailing slash.
-    let address = TargetAddress::Directory { path }.to_string().parse::<TargetAddress>();
-    address.map(|address| address.to_string()).map_err(|error| error.to_string())
+    TargetAddress::directory(path).map(|address| address.to_string()).map_err(|error| error.to_string())
 }
 
 /// Parses the name of a credentials file on the nodes.

@@ -68,6 +68,16 @@ pub enum TargetAddress {
     },
 }
 
+impl TargetAddress {
+    /// Returns the address of the directory at the absolute `path`, without any `..` or trailing slash.
+    ///
+    /// # Errors
+    /// Returns [`ObjstoreError::Invalid`] if the path is the root, or too long.
+    pub fn directory(path: PathBuf) -> Result<Self, ObjstoreError> {
+        Self::Directory { path }.to_string().parse()
+    }
+}
+
 fn invalid(detail: impl Into<String>) -> ObjstoreError {
     ObjstoreError::Invalid(detail.into())
 }

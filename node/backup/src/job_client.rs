@@ -191,7 +191,7 @@ impl JobClient {
     /// Returns the statuses of the nodes that respond.
     pub async fn flush_all(&self) -> Vec<GetWorkerStatusResponse> {
         let request = GetWorkerStatusRequest { id: 0, flush: true };
-        let statuses = self.query_workers(self.all_nodes(), request, FLUSH_TIMEOUT).await;
+        let statuses = self.query_workers(self.responsive_nodes().await, request, FLUSH_TIMEOUT).await;
         // That may have taken seconds. A second, shorter round flushes what was written meanwhile.
         self.query_workers(statuses.iter().map(|status| status.node).collect(), request, FLUSH_TIMEOUT).await;
         statuses
@@ -202,7 +202,11 @@ impl JobClient {
         &self,
         request: &CheckDirectoryRequest,
     ) -> Vec<(u64, Option<CheckDirectoryResponse>)> {
+        let responsive = &self.responsive_nodes().await;
         let ask = |node: u64, address: String| async move {
+            if !responsive.contains(&node) {
+                return (node, None);
+            }
             (node, self.controller.call_node(&address, request.clone(), ATTEMPT_TIMEOUT).await.ok())
         };
         let registry = self.topology.current().registry;
@@ -222,6 +226,11 @@ impl JobClient {
         limit: Duration,
     ) -> Result<WriteIncrementResponse, Status> {
         self.controller.call_node(address, request, limit).await
+    }
+
+    /// Returns the nodes that answer a cheap request, so that a paused one does not use up a longer timeout.
+    async fn responsive_nodes(&self) -> BTreeSet<u64> {
+        self.all_worker_statuses().await.iter().map(|status| status.node).collect()
     }
 
     fn all_nodes(&self) -> BTreeSet<u64> {

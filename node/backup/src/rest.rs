@@ -15,6 +15,7 @@ use axum::{Json, Router};
 use flotilla_cloud_migration::view::JobView;
 use flotilla_cloud_migration::{FreezeUntil, JobOptions, JobTarget};
 use flotilla_env::Random;
+use flotilla_objstore::TargetAddress;
 use flotilla_proto::migration_v1::{ChangeCode, StartRequest};
 use serde::Deserialize;
 use serde_json::json;
@@ -121,7 +122,14 @@ fn parse_start_request(body: StartBody, random: &dyn Random) -> Result<StartRequ
         keep_files: body.keep_files,
         ..JobOptions::default()
     };
-    let target = JobTarget { url: body.target, credentials: body.credentials, key_id: String::new() };
+    // A relative path is refused later, because the caller's working directory is unknown.
+    let url = match body.target.starts_with('/') {
+        true => TargetAddress::directory(body.target.into())
+            .map_err(|error| format!("target: {error}"))?
+            .to_string(),
+        false => body.target,
+    };
+    let target = JobTarget { url, credentials: body.credentials, key_id: String::new() };
     let new_id = || random.next_u64().max(1);
     let request_id = if body.request_id == 0 { new_id() } else { body.request_id };
     Ok(StartRequest {
@@ -150,4 +158,20 @@ fn error_response(status: StatusCode, message: &str) -> Response {
 
 fn unavailable(error: &JobRpcError) -> Response {
     error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn absolute_path_is_a_directory() {
+        let url = |target: &str| {
+            let body = StartBody { target: target.to_owned(), request_id: 1, ..StartBody::default() };
+            parse_start_request(body, &flotilla_env::Rng::new(1)).map(|it| it.target.unwrap_or_default().url)
+        };
+        assert_eq!(url("/mnt/old/../my backups/").as_deref(), Ok("file:///mnt/my%20backups"));
+        assert_eq!(url("s3://bucket/prefix").as_deref(), Ok("s3://bucket/prefix"));
+        assert!(url("/").is_err());
+    }
 }

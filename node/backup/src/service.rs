@@ -131,11 +131,11 @@ impl MigrationHandler {
     }
 
     /// Returns why `schedule` is invalid, if it is.
-    async fn refuse_schedule(&self, schedule: &BackupSchedule) -> Option<String> {
+    async fn refuse_schedule(&self, request_id: u64, schedule: &BackupSchedule) -> Option<String> {
         if let Err(refusal) = schedule.validate() {
             return Some(refusal.message);
         }
-        if schedule.point_interval_ms == 0 || !self.is_leader() {
+        if schedule.point_interval_ms == 0 || !self.is_leader() || self.is_repeated(request_id) {
             return None;
         }
         let _permit = self.preflights.try_acquire().ok()?;
@@ -208,6 +208,14 @@ impl MigrationHandler {
             () = stop.cancelled() => {}
             _ = timeout(wait, jobs_rx.wait_for(|cached| cached.revision > after)) => {}
         }
+    }
+
+    /// Returns whether the controller has answered `request_id`. No check may then replace that answer.
+    fn is_repeated(&self, request_id: u64) -> bool {
+        self.context
+            .replicas
+            .controller()
+            .is_some_and(|group| group.machine().has_cached_response(request_id))
     }
 
     fn is_leader(&self) -> bool {
@@ -289,9 +297,14 @@ impl MigrationService for MigrationHandler {
             .read_jobs(Consistency::Stale)
             .await?
             .and_then(|cached| cached.jobs.values().find(|job| !job.state().is_terminal()).map(|job| job.id));
-        if !skip_preflight && active.is_none() {
+        if !skip_preflight && active.is_none() && !self.is_repeated(request_id) {
             let report = self.run_preflight(target.clone(), options).await?;
-            if let Some(check) = report.checks.into_iter().find(|check| !check.ok) {
+            let failed = report.checks.into_iter().find(|check| !check.ok);
+            // The first attempt may have been applied meanwhile, or this leader may have been behind.
+            if failed.is_some() && self.read_jobs(Consistency::Linearizable).await?.is_none() {
+                return Ok(Response::new(self.redirect_response()));
+            }
+            if let Some(check) = failed.filter(|_| !self.is_repeated(request_id)) {
                 // The message of the options check already starts with the name of the invalid field.
                 let (code, message) = if check.name == "options" {
                     (ChangeCode::Invalid, check.message)
@@ -443,7 +456,7 @@ impl MigrationService for MigrationHandler {
         }
         // Validate first, so that an oversized request never reaches the log.
         if let Some(schedule) = &schedule
-            && let Some(message) = self.refuse_schedule(schedule).await
+            && let Some(message) = self.refuse_schedule(request_id, schedule).await
         {
             audit::outcome(ChangeCode::Invalid.as_str_name());
             let code = ChangeCode::Invalid.into();

@@ -67,10 +67,15 @@ impl ControllerHandler {
     /// uses node liveness, which the state machine does not know.
     fn check_admission<W>(
         &self,
+        request_id: u64,
         command: Option<&W>,
         check: admission::AdmissionCheck<W>,
     ) -> Option<Response<AdminResponse>> {
         let (group, command) = self.leader_replica().zip(command)?;
+        // A repeated request must get its cached response, even if a node has failed since.
+        if group.machine().has_cached_response(request_id) {
+            return None;
+        }
         let response = check(&self.scheduler.liveness, &group, command)?;
         // A leader that is cut off gets no heartbeats, so it would take running nodes for dead.
         Some(if group.has_quorum() { admin_response(response) } else { self.redirect() })
@@ -234,7 +239,9 @@ async fn read_replica(
 impl ShardCtrlerService for ControllerHandler {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) = self.check_admission(request.join.as_ref(), admission::check_join) {
+        if let Some(refusal) =
+            self.check_admission(request.request_id, request.join.as_ref(), admission::check_join)
+        {
             return Ok(refusal);
         }
         self.propose_admin(request.request_id, request.join.map(Kind::Join)).await
@@ -258,7 +265,9 @@ impl ShardCtrlerService for ControllerHandler {
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) = self.check_admission(request.leave.as_ref(), admission::check_leave) {
+        if let Some(refusal) =
+            self.check_admission(request.request_id, request.leave.as_ref(), admission::check_leave)
+        {
             return Ok(refusal);
         }
         self.propose_admin(request.request_id, request.leave.map(Kind::Leave)).await
@@ -266,7 +275,9 @@ impl ShardCtrlerService for ControllerHandler {
 
     async fn r#move(&self, request: Request<MoveRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) = self.check_admission(request.r#move.as_ref(), admission::check_move) {
+        if let Some(refusal) =
+            self.check_admission(request.request_id, request.r#move.as_ref(), admission::check_move)
+        {
             return Ok(refusal);
         }
         self.propose_admin(request.request_id, request.r#move.map(Kind::Move)).await
@@ -288,7 +299,9 @@ impl ShardCtrlerService for ControllerHandler {
 
     async fn move_many(&self, request: Request<MoveManyRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) = self.check_admission(request.moves.as_ref(), admission::check_move_many) {
+        if let Some(refusal) =
+            self.check_admission(request.request_id, request.moves.as_ref(), admission::check_move_many)
+        {
             return Ok(refusal);
         }
         self.propose_admin(request.request_id, request.moves.map(Kind::MoveMany)).await
@@ -440,8 +453,11 @@ impl ShardCtrlerService for ControllerHandler {
         request: Request<ChangeReplicasRequest>,
     ) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) = self.check_admission(request.change.as_ref(), admission::check_change_replicas)
-        {
+        if let Some(refusal) = self.check_admission(
+            request.request_id,
+            request.change.as_ref(),
+            admission::check_change_replicas,
+        ) {
             return Ok(refusal);
         }
         self.propose_admin(request.request_id, request.change.map(Kind::ChangeReplicas)).await
@@ -456,7 +472,9 @@ impl ShardCtrlerService for ControllerHandler {
 
     async fn drain(&self, request: Request<DrainRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) = self.check_admission(request.drain.as_ref(), admission::check_drain) {
+        if let Some(refusal) =
+            self.check_admission(request.request_id, request.drain.as_ref(), admission::check_drain)
+        {
             return Ok(refusal);
         }
         self.propose_admin(request.request_id, request.drain.map(Kind::Drain)).await

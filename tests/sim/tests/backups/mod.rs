@@ -2,6 +2,7 @@
 
 mod cuts;
 mod dumps;
+mod requests;
 mod restores;
 
 use std::sync::Arc;
