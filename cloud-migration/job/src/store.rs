@@ -65,6 +65,11 @@ pub trait JobStore {
     /// Returns the current state of the cluster.
     fn cluster(&self) -> ClusterInfo;
 
+    /// Returns the cluster version. The default is for stores that keep no schedule.
+    fn cluster_version(&self) -> u32 {
+        flotilla_types::cluster_version::FIRST
+    }
+
     /// Returns the latest restore into this cluster. The default is for stores that do not support restores.
     fn latest_restore(&self) -> Option<&RestoreRecord> {
         None

@@ -31,31 +31,47 @@ pub async fn run(context: BackupContext) {
     );
 }
 
-/// Keeps successful backups half an interval apart on the monotonic clock too. Otherwise a wall clock that
-/// jumps again and again would start one each time, and retention would delete all older ones.
+/// Allows two successful backups in an interval on the monotonic clock: one out of turn, such as the first,
+/// and the one that is due next. Otherwise a wall clock that jumps again and again would start one each time,
+/// and retention would delete all older ones.
 #[derive(Default)]
 struct StartSpacing {
-    /// The latest scheduled job that this node has seen running, when it first did, and the interval in
-    /// milliseconds at that time. A longer interval that is set later must not delay a backup that is due.
-    started: Option<(u64, Instant, u64)>,
+    /// The latest scheduled job that this node has seen running, until it has succeeded.
+    running: Option<Start>,
+    /// The last two that have succeeded, oldest first.
+    succeeded: [Option<Start>; 2],
+}
+
+/// When this node first saw a scheduled job running.
+#[derive(Clone, Copy)]
+struct Start {
+    job: u64,
+    at: Instant,
+    /// The interval at that time. A longer interval that is set later must not delay a backup that is due.
+    interval_ms: u64,
 }
 
 impl StartSpacing {
-    fn on_started(&mut self, id: u64, schedule: &BackupSchedule) {
-        self.started = Some((id, Instant::now(), schedule.interval_ms));
+    fn on_started(&mut self, job: u64, schedule: &BackupSchedule) {
+        self.running = Some(Start { job, at: Instant::now(), interval_ms: schedule.interval_ms });
     }
 
     /// Notes the running job, and returns whether it is too early to start another one.
     fn is_too_early(&mut self, backups: &Backups) -> bool {
         let Some(schedule) = &backups.schedule else { return false };
+        let last = backups.kept.iter().rfind(|it| !it.is_extra).map(|it| it.job);
+        if last.is_none() {
+            // The schedule is new, or has a new URL.
+            self.succeeded = [None; 2];
+        } else if let Some(start) = self.running.take_if(|start| Some(start.job) == last) {
+            self.succeeded = [self.succeeded[1], Some(start)];
+        }
         let is_running = backups.running != 0 && !backups.is_running_extra;
-        if is_running && self.started.is_none_or(|(id, ..)| id != backups.running) {
+        if is_running && self.running.is_none_or(|start| start.job != backups.running) {
             self.on_started(backups.running, schedule);
         }
-        let Some((id, at, interval_ms)) = self.started else { return false };
-        !backups.needs_base()
-            && backups.kept.iter().rfind(|it| !it.is_extra).is_some_and(|last| last.job == id)
-            && at.elapsed() < Duration::from_millis(interval_ms.min(schedule.interval_ms) / 2)
+        let Some(Start { at, interval_ms, .. }) = self.succeeded[0] else { return false };
+        !backups.needs_base() && at.elapsed() < Duration::from_millis(interval_ms.min(schedule.interval_ms))
     }
 }
 
@@ -179,17 +195,27 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn successful_backups_are_spaced_on_the_monotonic_clock() {
         let schedule = Some(BackupSchedule { interval_ms: 60_000, ..BackupSchedule::default() });
-        let failed = Backups { schedule, ..Backups::default() };
+        let new = Backups { schedule, ..Backups::default() };
         let done =
-            Backups { kept: vec![BackupRecord { job: 7, ..BackupRecord::default() }], ..failed.clone() };
+            |job| Backups { kept: vec![BackupRecord { job, ..BackupRecord::default() }], ..new.clone() };
         let mut spacing = StartSpacing::default();
-        assert!(!spacing.is_too_early(&done), "a node that has just started does not delay a backup");
-        spacing.is_too_early(&Backups { running: 7, ..failed.clone() });
-        sleep(Duration::from_secs(29)).await;
-        assert!(spacing.is_too_early(&done) && !spacing.is_too_early(&failed));
+        assert!(!spacing.is_too_early(&done(6)), "a node that has just started does not delay a backup");
+        spacing.is_too_early(&Backups { running: 7, ..done(6) });
+        assert!(!spacing.is_too_early(&done(7)), "the schedule's next time may follow at once");
+        spacing.is_too_early(&Backups { running: 8, ..done(7) });
+        assert!(!spacing.is_too_early(&done(7)), "a failed backup does not count");
+        spacing.is_too_early(&Backups { running: 9, ..done(7) });
+        sleep(Duration::from_secs(59)).await;
+        assert!(spacing.is_too_early(&done(9)));
         sleep(Duration::from_secs(1)).await;
-        assert!(!spacing.is_too_early(&done));
+        assert!(!spacing.is_too_early(&done(9)));
         let daily = Some(BackupSchedule { interval_ms: 86_400_000, ..BackupSchedule::default() });
-        assert!(!spacing.is_too_early(&Backups { schedule: daily, ..done }));
+        assert!(!spacing.is_too_early(&Backups { schedule: daily, ..done(9) }));
+        spacing.is_too_early(&Backups { running: 10, ..done(9) });
+        sleep(Duration::from_secs(60)).await;
+        for job in [11, 12] {
+            spacing.is_too_early(&Backups { running: job, ..done(job - 1) });
+        }
+        assert!(spacing.is_too_early(&done(12)) && !spacing.is_too_early(&new));
     }
 }

@@ -209,6 +209,10 @@ impl JobStore for CtrlerWriteBatch<'_, '_, '_> {
         num
     }
 
+    fn cluster_version(&self) -> u32 {
+        self.latest_config.cluster_version
+    }
+
     fn cluster(&self) -> ClusterInfo {
         let group = |group: &crate::api::GroupRecord| ClusterGroup {
             gid: group.gid,

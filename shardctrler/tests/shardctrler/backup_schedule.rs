@@ -14,6 +14,7 @@ use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
 use flotilla_shardctrler::api::{RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::{Code, Options, Response};
 use flotilla_shardctrler_testkit::TestCtrler;
+use flotilla_types::cluster_version::{FIRST, SECOND};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -49,7 +50,7 @@ fn ids(records: &[BackupRecord]) -> Vec<u64> {
 impl Cluster {
     /// Returns a cluster at midnight, with an hourly schedule that keeps `keep` backups.
     pub fn new(keep: u32) -> Self {
-        Self::at_version(flotilla_types::cluster_version::FIRST, keep)
+        Self::at_version(FIRST, keep)
     }
 
     pub fn at_version(cluster_version: u32, keep: u32) -> Self {
@@ -170,6 +171,24 @@ fn each_due_time_starts_exactly_one_backup() {
         ..hourly("s3://b/p", 9)
     }));
     assert_eq!(cluster.backups().due_ms, MIDNIGHT + 27 * HOUR, "03:00 today is too soon after 02:00");
+}
+
+#[test]
+fn daily_schedule_set_in_the_afternoon_runs_at_midnight_from_cluster_version_2() {
+    let daily = || Some(BackupSchedule { interval_ms: 24 * HOUR, ..hourly("s3://b/p", 9) });
+    for (cluster_version, due_ms) in [(FIRST, MIDNIGHT + 48 * HOUR), (SECOND, MIDNIGHT + 24 * HOUR)] {
+        let mut cluster = Cluster::at_version(cluster_version, 9);
+        cluster.now_ms = MIDNIGHT + 14 * HOUR + 25 * MINUTE;
+        cluster.set(daily());
+        let cancelled = cluster.run_at(cluster.now_ms).expect("the first backup is due at once");
+        cluster.apply(cancelled, Kind::Cancel(Empty {}));
+        assert_eq!(cluster.backups().next_attempt_ms(), due_ms);
+        cluster.set(daily());
+        cluster.back_up_at(cluster.now_ms);
+        assert_eq!(cluster.backups().next_attempt_ms(), due_ms);
+        cluster.set(daily());
+        assert_eq!(cluster.backups().next_attempt_ms(), due_ms);
+    }
 }
 
 #[test]

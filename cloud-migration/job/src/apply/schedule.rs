@@ -16,6 +16,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use flotilla_types::cluster_version::SECOND;
+
 use crate::apply::{ApplyResult, chain, lifecycle, termination, truncate_utf8};
 use crate::command::{BackupDeleted, RunSchedule, SetSchedule};
 use crate::job::{Job, JobFailure};
@@ -68,7 +70,8 @@ pub(super) fn set(
             backups = Backups { retry_ms: 0, ..old.clone() };
         }
         // The first backup is due at once. So is one that is owed, for example after a failure.
-        let planned_ms = backups.kept.last().map_or(now_ms, |last| due_after(schedule, last, now_ms));
+        let planned_ms =
+            backups.kept.last().map_or(now_ms, |last| due_after(store, schedule, last.taken_ms, now_ms));
         let is_owed = backups.due_ms > 0 && backups.due_ms <= now_ms;
         backups.due_ms = if is_owed { backups.due_ms } else { planned_ms };
         backups.schedule = Some(schedule.clone());
@@ -155,7 +158,7 @@ pub(super) fn record_job_end(store: &mut impl JobStore, id: u64, now_ms: u64) {
     if let Some(schedule) = backups.schedule.clone().filter(|_| backups.running == id) {
         backups.running = 0;
         match (&record, job.error.clone()) {
-            (Some(record), _) => record_success(&mut backups, &schedule, record.clone(), now_ms),
+            (Some(record), _) => record_success(store, &mut backups, &schedule, record.clone(), now_ms),
             (None, Some(failure)) => record_failure(&mut backups, &schedule, failure, now_ms),
             (None, None) => {
                 let code = "cancelled".to_owned();
@@ -163,7 +166,7 @@ pub(super) fn record_job_end(store: &mut impl JobStore, id: u64, now_ms: u64) {
                 let failure = JobFailure { code, message, ..JobFailure::default() };
                 record_failure(&mut backups, &schedule, failure, now_ms);
                 // The operator wanted this backup stopped, so skip it instead of freezing the cluster again.
-                backups.retry_ms = schedule.next_due_ms(now_ms.saturating_add(schedule.interval_ms / 2));
+                backups.retry_ms = due_after(store, &schedule, now_ms, now_ms);
             }
         }
     }
@@ -188,7 +191,13 @@ fn backup_record(job: &Job, now_ms: u64) -> BackupRecord {
     }
 }
 
-fn record_success(backups: &mut Backups, schedule: &BackupSchedule, mut record: BackupRecord, now_ms: u64) {
+fn record_success(
+    store: &impl JobStore,
+    backups: &mut Backups,
+    schedule: &BackupSchedule,
+    mut record: BackupRecord,
+    now_ms: u64,
+) {
     if let Some(chain) = &backups.chain
         && let Some(after) = chain.job_after
     {
@@ -197,7 +206,7 @@ fn record_success(backups: &mut Backups, schedule: &BackupSchedule, mut record: 
     }
     record.is_extra = backups.is_running_extra;
     if !record.is_extra {
-        backups.due_ms = due_after(schedule, &record, now_ms);
+        backups.due_ms = due_after(store, schedule, record.taken_ms, now_ms);
     }
     backups.retry_ms = 0;
     backups.failures = 0;
@@ -223,9 +232,13 @@ fn record_success(backups: &mut Backups, schedule: &BackupSchedule, mut record: 
     backups.expired.truncate(limits::BACKUPS_KEPT_MAX);
 }
 
-/// Returns when the backup after `last` is due: in the future, and at least half an interval after `last`.
-fn due_after(schedule: &BackupSchedule, last: &BackupRecord, now_ms: u64) -> u64 {
-    schedule.next_due_ms(last.taken_ms.min(now_ms).saturating_add(schedule.interval_ms / 2).max(now_ms))
+/// Returns when the backup after the one of `last_ms` is due, which is the schedule's next time. In cluster
+/// version 1, a time within half an interval of `last_ms` is skipped.
+fn due_after(store: &impl JobStore, schedule: &BackupSchedule, last_ms: u64, now_ms: u64) -> u64 {
+    if store.cluster_version() >= SECOND {
+        return schedule.next_due_ms(now_ms);
+    }
+    schedule.next_due_ms(last_ms.min(now_ms).saturating_add(schedule.interval_ms / 2).max(now_ms))
 }
 
 fn record_failure(backups: &mut Backups, schedule: &BackupSchedule, failure: JobFailure, now_ms: u64) {
