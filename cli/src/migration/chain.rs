@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
+use flotilla_dump::Manifest;
 use flotilla_env::duration::format_time_millis;
-use flotilla_objstore::{RestorableRange, Target, VerifyDepth, VerifyEvents};
+use flotilla_objstore::{ChainReport, ObjstoreError, RestorableRange, Target, VerifyDepth, VerifyEvents};
 use serde_json::{Value, json};
 
 use super::target::{self, TargetArgs, to_exit_error};
@@ -13,7 +14,13 @@ use crate::{GlobalArgs, exit, output, table};
 /// Runs `flotilla backup list URL`.
 pub async fn list(global: &GlobalArgs, url: String, credentials_file: Option<PathBuf>) -> Result<()> {
     let args = TargetArgs { url, credentials_file };
-    let ranges = target::open(&args)?.restorable_ranges().await.map_err(|error| to_exit_error(&error))?;
+    let check_dump =
+        async |dump: &Target, manifest: &Manifest| dump.check_lengths(manifest).await.map(|()| Vec::new());
+    let ChainReport { ranges, damaged } =
+        Box::pin(check(&args, &target::open(&args)?, VerifyDepth::Shallow, check_dump)).await?;
+    for (key, error) in &damaged {
+        output::stderr_line(format_args!("warning: {}", describe_damage(key, error)));
+    }
     if global.json {
         output::json(&as_json(&args.url, &ranges))
     } else if ranges.is_empty() {
@@ -34,24 +41,9 @@ pub async fn verify(
     depth: VerifyDepth,
     progress: impl VerifyEvents,
 ) -> Result<()> {
-    let ranges = target.restorable_ranges().await.map_err(|error| to_exit_error(&error))?;
-    let mut damaged = Vec::new();
-    for range in &ranges {
-        for base in &range.bases {
-            let dump = target::open(&TargetArgs { url: base.url(&args.url), ..args.clone() })?;
-            let verified = async {
-                target.check_first_point(base).await?;
-                dump.get_base_manifest(&base.url(&args.url)).await?;
-                dump.verify(depth, &progress).await
-            };
-            match Box::pin(verified).await {
-                Ok(report) => damaged.extend(report.damaged.into_iter().map(|it| (base.name.clone(), it.1))),
-                Err(error) if error.is_corruption() => damaged.push((base.name.clone(), error)),
-                Err(error) => return Err(to_exit_error(&error)),
-            }
-        }
-        damaged.extend(target.verify_points(range, depth).await.map_err(|error| to_exit_error(&error))?);
-    }
+    let check_dump =
+        async |dump: &Target, _: &Manifest| dump.verify(depth, &progress).await.map(|it| it.damaged);
+    let ChainReport { ranges, damaged } = Box::pin(check(args, target, depth, check_dump)).await?;
     drop(progress);
     let deep = depth == VerifyDepth::Deep;
     if global.json {
@@ -65,9 +57,7 @@ pub async fn verify(
     } else {
         output::raw(&[as_text(&ranges).as_bytes()])?;
         for (key, error) in &damaged {
-            let message = error.to_string();
-            let prefix = if message.contains(key.as_str()) { String::new() } else { format!("{key}: ") };
-            output::line(format!("  damaged: {prefix}{message}"))?;
+            output::line(format!("  damaged: {}", describe_damage(key, error)))?;
         }
         let verdict = if damaged.is_empty() { "valid" } else { "INVALID" };
         let method = if deep {
@@ -78,6 +68,37 @@ pub async fn verify(
         output::line(format!("backup is {verdict}: {method}"))?;
     }
     if damaged.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }
+}
+
+/// Finds the damage in `target`, and the times that remain. `check_dump` returns the damaged files of a base.
+async fn check(
+    args: &TargetArgs,
+    target: &Target,
+    depth: VerifyDepth,
+    check_dump: impl AsyncFn(&Target, &Manifest) -> Result<Vec<(String, ObjstoreError)>, ObjstoreError>,
+) -> Result<ChainReport> {
+    let mut report = ChainReport::default();
+    let mut intact = Vec::new();
+    for base in target.read_bases(&mut report).await.map_err(|error| to_exit_error(&error))? {
+        let url = base.url(&args.url);
+        let dump = target::open(&TargetArgs { url: url.clone(), ..args.clone() })?;
+        let checked = async { check_dump(&dump, &dump.get_base_manifest(&url).await?).await };
+        match Box::pin(checked).await {
+            Ok(files) if files.is_empty() => intact.push(base),
+            Ok(files) => report.damaged.extend(files.into_iter().map(|it| (base.name.clone(), it.1))),
+            Err(error) if error.is_corruption() => report.damaged.push((base.name, error)),
+            Err(error) => return Err(to_exit_error(&error)),
+        }
+    }
+    for bases in intact.chunk_by(|a, b| a.chain == b.chain) {
+        target.verify_points(bases, depth, &mut report).await.map_err(|error| to_exit_error(&error))?;
+    }
+    Ok(report)
+}
+
+fn describe_damage(key: &str, error: &ObjstoreError) -> String {
+    let message = error.to_string();
+    if message.contains(key) { message } else { format!("{key}: {message}") }
 }
 
 fn points(range: &RestorableRange) -> u64 {

@@ -1,7 +1,7 @@
 //! `flotilla backup verify`: checks that a dump is complete and intact. It needs no cluster.
 
 use anyhow::Result;
-use flotilla_dump::MANIFEST_NAME;
+use flotilla_dump::{Base, MANIFEST_NAME};
 use flotilla_objstore::{ObjstoreError, TargetAddress, VerifyDepth, VerifyEvents, VerifyReport};
 use serde_json::{Value, json};
 
@@ -46,7 +46,7 @@ pub async fn run(global: &GlobalArgs, args: VerifyArgs) -> Result<()> {
     let verified = target.verify(depth, &progress).await;
     if matches!(verified, Err(ObjstoreError::NotFound { .. }))
         && !matches!(target.address(), TargetAddress::MigrationStore { .. })
-        && target.newest_base().await.map_err(|error| target::to_exit_error(&error))?.is_some()
+        && !target.list_objects(Base::PREFIX).await.map_err(|error| target::to_exit_error(&error))?.is_empty()
     {
         return super::chain::verify(global, &args.target, &target, depth, progress).await;
     }

@@ -35,7 +35,7 @@ const LATE_MS_MAX: u64 = 60_000;
 #[derive(thiserror::Error, Clone, PartialEq, Eq, Debug)]
 pub enum ChainError {
     /// The object fails the check that the text describes.
-    #[error("{0}; the object is corrupt, restore another point or use another copy")]
+    #[error("{0}; the object is corrupt, use another copy or a time that `flotilla backup list URL` shows")]
     Corrupt(String),
     /// The object has this format version, which is newer than this build supports.
     #[error("format {0} is newer than the supported format {FORMAT}; upgrade flotilla")]

@@ -3,6 +3,9 @@
 //!
 //! Points are numbered without gaps, so a reader finds one by binary search. It lists only those
 //! around the end that it has found, to tell that end from lost points.
+//!
+//! A damaged object costs only the points that need it. A reader passes over it if the result is the same
+//! without it, and otherwise fails. It never falls back to an earlier point.
 
 use std::collections::BTreeMap;
 
@@ -15,18 +18,36 @@ use crate::error::ObjstoreError;
 use crate::target::{ListedObject, Target, WriteMode};
 use crate::verify::VerifyDepth;
 
-/// The number of points that are verified, or of objects that are deleted, concurrently.
+/// The number of points whose increments are read, or of objects that are deleted, concurrently.
 const CONCURRENCY: usize = 8;
-/// The number of objects that the deletion of a whole chain, which can have millions, asks for at a time.
-const DELETE_BATCH: usize = 200;
+/// The number of points that are read concurrently without their increments. A day has 17,280 by default.
+const POINT_CONCURRENCY: usize = 64;
+/// The number of objects that a listing of a whole chain, which can have millions, asks for at a time.
+const LIST_BATCH: usize = 200;
 
-/// The part of one chain that can be restored: every point from the first base's `first` to `last`.
+/// A part of one chain that can be restored: every point from the first base's `first` to `last`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RestorableRange {
-    /// The chain's bases, oldest first. There is at least one.
+    /// The range's bases, oldest first. There is at least one.
     pub bases: Vec<Base>,
-    /// The chain's newest point.
+    /// The range's newest point.
     pub last: Point,
+}
+
+/// What the verification of a continuous backup has found.
+#[derive(Debug, Default)]
+pub struct ChainReport {
+    /// What can be restored, oldest first. Damage ends a range, and the next base begins another.
+    pub ranges: Vec<RestorableRange>,
+    /// The key and the error of each object that is missing or corrupt. A point stands for its increment.
+    pub damaged: Vec<(String, ObjstoreError)>,
+}
+
+/// The point at which a search has stopped.
+struct Found {
+    point: Point,
+    /// The error of the next point, if that is corrupt.
+    damage: Option<ObjstoreError>,
 }
 
 impl Target {
@@ -82,19 +103,63 @@ impl Target {
     /// # Errors
     /// Returns [`ObjstoreError::Chain`] if it is not, or fails as [`Self::require_point`] does.
     pub async fn check_first_point(&self, base: &Base) -> Result<(), ObjstoreError> {
-        if self.require_point(base.chain, base.first).await?.time_ms == base.first_ms {
-            return Ok(());
-        }
-        let error = ChainError::Corrupt("it and its first point are from different backups".to_owned());
-        Err(ObjstoreError::Chain { key: Base::key(base.chain, base.job), error })
+        check_first_point(base, &self.require_point(base.chain, base.first).await?)
     }
 
     /// Returns the newest base, or `None` if the target has no point that can be restored.
     ///
     /// # Errors
-    /// Fails as [`Self::get_point`] does.
+    /// Fails as [`Self::get_point`] does, unless an older base of the same chain replaces a corrupt one.
     pub async fn newest_base(&self) -> Result<Option<Base>, ObjstoreError> {
-        self.base_at(u64::MAX, u64::MAX).await
+        self.base_at(u64::MAX, (u64::MAX, 0)).await
+    }
+
+    /// Returns the base before `base` in its chain, which leads to the same points.
+    ///
+    /// # Errors
+    /// Fails as [`Self::newest_base`] does.
+    pub async fn previous_base(&self, base: &Base) -> Result<Option<Base>, ObjstoreError> {
+        Ok(self.base_at(u64::MAX, (base.chain, base.job)).await?.filter(|it| it.chain == base.chain))
+    }
+
+    /// Returns the newest base if it is ahead of a reader that holds point `number` of `chain`.
+    ///
+    /// # Errors
+    /// Fails if the newest base is missing or corrupt, unless the reader can go on from its own point.
+    pub async fn base_after(&self, chain: u64, number: u64) -> Result<Option<Base>, ObjstoreError> {
+        let error = match self.newest_base().await {
+            Ok(Some(base)) => return Ok(Some(base).filter(|it| (it.chain, it.first) > (chain, number))),
+            Ok(None) => ObjstoreError::NotFound { key: Base::PREFIX.to_owned() },
+            Err(error) if error.is_damage() => error,
+            Err(error) => return Err(error),
+        };
+        let has_point = self.head(&Point::key(chain, number)).await?.is_some();
+        if has_point && !self.has_later_chain(chain).await? { Ok(None) } else { Err(error) }
+    }
+
+    /// Returns the newest point for a reader that holds point `number` of `chain`, and needs no older one.
+    ///
+    /// # Errors
+    /// Fails as [`Self::base_after`] and [`Self::find_point`] do.
+    pub async fn newest_point(&self, chain: u64, number: u64) -> Result<Point, ObjstoreError> {
+        let base = self.base_after(chain, number).await?;
+        let (chain, from) = base.map_or((chain, number), |base| (base.chain, base.first));
+        let found = self.search(chain, from, u64::MAX).await?;
+        self.check_end(&found.point, found.damage).await?;
+        Ok(found.point)
+    }
+
+    /// Returns whether a chain after `chain` has any point beyond its point 0.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors).
+    pub async fn has_later_chain(&self, chain: u64) -> Result<bool, ObjstoreError> {
+        for later in self.list_chains().await?.into_iter().filter(|id| *id > chain) {
+            if self.any_point_number(later).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the last restorable point at or before `at_ms`, in Unix milliseconds, and the newest base that
@@ -105,27 +170,34 @@ impl Target {
     /// [`Self::check_successor`] do.
     pub async fn find_point(&self, at_ms: Option<u64>) -> Result<(Base, Point), ObjstoreError> {
         let limit_ms = at_ms.unwrap_or(u64::MAX);
-        let Some(mut base) = self.base_at(limit_ms, u64::MAX).await? else {
+        let Some(mut base) = self.base_at(limit_ms, (u64::MAX, 0)).await? else {
             let when = if at_ms.is_some() { " at or before that time" } else { "" };
             return Err(ObjstoreError::Invalid(format!(
                 "there is no restorable point{when}; use the URL of a schedule that has --continuous, and \
                  see its times with `flotilla backup list URL`"
             )));
         };
-        let mut point = self.search(base.chain, base.first, limit_ms).await?;
+        let mut found = self.search(base.chain, base.first, limit_ms).await?;
         // A chain that began while the clock was behind has a gap over the times of older chains.
         let mut chain = base.chain;
-        while at_ms.is_some_and(|at_ms| point.is_stale_at(at_ms)) {
-            let Some(older) = self.base_at(limit_ms, chain).await? else { break };
+        while at_ms.is_some_and(|at_ms| found.point.is_stale_at(at_ms)) {
+            let Some(older) = self.base_at(limit_ms, (chain, 0)).await? else { break };
             chain = older.chain;
-            let found = self.search(chain, older.first, limit_ms).await?;
-            if found.time_ms > point.time_ms {
+            let other = self.search(chain, older.first, limit_ms).await?;
+            if other.point.time_ms > found.point.time_ms {
                 base = older;
-                point = found;
+                found = other;
             }
         }
-        if point.time_ms < limit_ms {
-            self.check_successor(point.chain, point.number, point.time_ms).await?;
+        let Found { point, damage } = found;
+        if point.time_ms < limit_ms
+            && let Err(error) = self.check_end(&point, damage).await
+        {
+            // The time of a damaged point is also in the point after it.
+            let after = self.get_point(point.chain, point.number.saturating_add(2)).await;
+            if !after.is_ok_and(|after| after.is_some_and(|it| it.previous_ms > limit_ms)) {
+                return Err(error);
+            }
         }
         Ok((base, point))
     }
@@ -133,22 +205,23 @@ impl Target {
     /// Returns the time of the first restorable point after `point`, in any chain, in Unix milliseconds.
     ///
     /// # Errors
-    /// Fails as [`Self::restorable_ranges`] does.
+    /// Fails as [`Self::get_point`] does.
     pub async fn next_point_ms(&self, point: &Point) -> Result<Option<u64>, ObjstoreError> {
         if let Some(next) = self.get_point(point.chain, point.number.saturating_add(1)).await? {
             return Ok(Some(next.time_ms));
         }
-        let bases = self.restorable_ranges().await?.into_iter().flat_map(|range| range.bases);
-        Ok(bases.map(|base| base.first_ms).filter(|first_ms| *first_ms > point.time_ms).min())
+        let bases = self.read_bases(&mut ChainReport::default()).await?;
+        Ok(bases.iter().map(|base| base.first_ms).filter(|first_ms| *first_ms > point.time_ms).min())
     }
 
-    /// Returns the last point of `chain` from number `from` on whose time is at most `limit_ms`.
+    /// Returns the last point of `chain` from number `from` on.
     ///
     /// # Errors
-    /// Fails as [`Self::require_point`] does, for `from` and for a missing point whose successor exists.
-    pub async fn last_point(&self, chain: u64, from: u64, limit_ms: u64) -> Result<Point, ObjstoreError> {
-        let last = self.search(chain, from, limit_ms).await?;
-        // A lost point must not pass for the end of the chain.
+    /// Fails as [`Self::require_point`] does, for `from` and for a damaged point that looks like the end.
+    pub async fn last_point(&self, chain: u64, from: u64) -> Result<Point, ObjstoreError> {
+        let Found { point: last, damage } = self.search(chain, from, u64::MAX).await?;
+        // A corrupt or lost point must not pass for the end of the chain.
+        damage.map_or(Ok(()), Err)?;
         if self.head(&Point::key(chain, last.number.saturating_add(2))).await?.is_some() {
             self.require_point(chain, last.number.saturating_add(1)).await?;
         }
@@ -177,38 +250,47 @@ impl Target {
         Ok(())
     }
 
-    /// Returns a point from number `from` on whose successor is missing or later than `limit_ms`.
-    async fn search(&self, chain: u64, from: u64, limit_ms: u64) -> Result<Point, ObjstoreError> {
+    /// Checks that a search has not stopped at `point` because its successor is corrupt or lost.
+    async fn check_end(&self, point: &Point, damage: Option<ObjstoreError>) -> Result<(), ObjstoreError> {
+        damage.map_or(Ok(()), Err)?;
+        self.check_successor(point.chain, point.number, point.time_ms).await
+    }
+
+    /// Returns a point from number `from` on whose successor is missing, corrupt or later than `limit_ms`.
+    async fn search(&self, chain: u64, from: u64, limit_ms: u64) -> Result<Found, ObjstoreError> {
         let mut last = self.require_point(chain, from).await?;
+        let mut damage = None;
         let mut step = 1_u64;
         let mut is_bounded = false;
         while step > 0 {
-            match self.get_point(chain, last.number.wrapping_add(step)).await? {
-                Some(point) if point.number > last.number && point.time_ms <= limit_ms => last = point,
-                _ => is_bounded = true,
+            match self.get_point(chain, last.number.wrapping_add(step)).await {
+                Ok(Some(point)) if point.number > last.number && point.time_ms <= limit_ms => last = point,
+                Err(error) if !error.is_damage() => return Err(error),
+                // The last of these bounds is the successor of the result.
+                bound => {
+                    damage = bound.err();
+                    is_bounded = true;
+                }
             }
             step = if is_bounded { step / 2 } else { step.saturating_mul(2) };
         }
-        Ok(last)
+        Ok(Found { point: last, damage })
     }
 
-    /// Returns what can be restored of each chain, oldest first.
+    /// Returns the bases whose own objects are intact, oldest first, and adds the others to `report`.
     ///
     /// # Errors
-    /// Fails as [`Self::last_point`] does.
-    pub async fn restorable_ranges(&self) -> Result<Vec<RestorableRange>, ObjstoreError> {
-        let mut chains: BTreeMap<u64, Vec<Base>> = BTreeMap::new();
+    /// Returns a [request error](ObjstoreError#request-errors).
+    pub async fn read_bases(&self, report: &mut ChainReport) -> Result<Vec<Base>, ObjstoreError> {
+        let mut bases = Vec::new();
         for (chain, job) in self.list_bases().await? {
-            let base = self.get_json(Base::key(chain, job), Base::from_json).await?;
-            chains.entry(chain).or_default().extend(base);
+            match self.get_json(Base::key(chain, job), Base::from_json).await {
+                Ok(base) => bases.extend(base),
+                Err(error) if error.is_damage() => report.damaged.push((Base::key(chain, job), error)),
+                Err(error) => return Err(error),
+            }
         }
-        let mut ranges = Vec::new();
-        for (chain, bases) in chains {
-            let Some(newest) = bases.last() else { continue };
-            let last = self.last_point(chain, newest.first, u64::MAX).await?;
-            ranges.push(RestorableRange { bases, last });
-        }
-        Ok(ranges)
+        Ok(bases)
     }
 
     /// Returns the id for a new chain of `cluster`. Writing point 0 claims it.
@@ -218,7 +300,13 @@ impl Target {
     /// could not tell them apart. Otherwise fails as [`Self::require_point`] does.
     pub async fn next_chain(&self, cluster: &str) -> Result<u64, ObjstoreError> {
         let Some(newest) = self.list_chains().await?.pop() else { return Ok(1) };
-        let owner = self.require_point(newest, 0).await?.cluster;
+        let owner = match self.require_point(newest, 0).await {
+            Err(error) if error.is_damage() => {
+                let number = self.any_point_number(newest).await?.ok_or(error)?;
+                self.require_point(newest, number).await?.cluster
+            }
+            first => first?.cluster,
+        };
         if owner != cluster {
             return Err(ObjstoreError::Invalid(format!(
                 "the target holds the continuous backup of cluster {owner}, and this is cluster {cluster}; \
@@ -234,7 +322,7 @@ impl Target {
     /// Fails as [`Self::next_chain`] does, except that a corrupt point 0 passes.
     pub async fn check_owner(&self, cluster: &str) -> Result<(), ObjstoreError> {
         match self.next_chain(cluster).await {
-            Err(error) if error.is_corruption() && !error.is_retryable() => Ok(()),
+            Err(error) if error.is_damage() => Ok(()),
             other => other.map(drop),
         }
     }
@@ -302,7 +390,7 @@ impl Target {
         chains.retain(|chain| *chain < below && bases.iter().all(|base| base.0 != *chain));
         for chain in chains {
             let prefix = Point::chain_prefix(chain);
-            while self.delete_points(self.list_some_objects(&prefix, DELETE_BATCH).await?, u64::MAX).await? {}
+            while self.delete_points(self.list_some_objects(&prefix, LIST_BATCH).await?, u64::MAX).await? {}
             // Files of others may have filled that listing.
             self.delete_points(self.list_objects(&prefix).await?, u64::MAX).await?;
             self.delete_partial_files(&prefix, u64::MAX).await?;
@@ -314,55 +402,49 @@ impl Target {
         Ok(())
     }
 
-    /// Verifies the points and increments of `range`, but not its dumps. Returns the key and the error of
-    /// each point that is missing or corrupt, or whose increment is.
+    /// Verifies the points and increments that follow `bases`, and adds the result to `report`. The bases
+    /// must be of one chain, oldest first, and their dumps must be intact.
     ///
     /// # Errors
     /// Fails only with an error for which [`ObjstoreError::is_corruption`] is false.
     pub async fn verify_points(
         &self,
-        range: &RestorableRange,
+        bases: &[Base],
         depth: VerifyDepth,
-    ) -> Result<Vec<(String, ObjstoreError)>, ObjstoreError> {
-        let chain = range.last.chain;
-        let mut next = range.bases.first().map_or(range.last.number, |base| base.after + 1);
-        let mut damaged = Vec::new();
-        // No restore reads point 0, so its key may be retired. The next chain cannot start if it is corrupt.
+        report: &mut ChainReport,
+    ) -> Result<(), ObjstoreError> {
+        let (Some(oldest), Some(newest)) = (bases.first(), bases.last()) else { return Ok(()) };
+        let chain = oldest.chain;
+        // No restore reads point 0, so its key may be retired.
         match self.require_point(chain, 0).await {
             Ok(_) | Err(ObjstoreError::Key(_)) => {}
-            Err(error) if error.is_corruption() => damaged.push((Point::key(chain, 0), error)),
+            Err(error) if error.is_corruption() => report.damaged.push((Point::key(chain, 0), error)),
             Err(error) => return Err(error),
         }
-        let mut previous_ms = None;
+        let concurrency = if depth == VerifyDepth::Deep { CONCURRENCY } else { POINT_CONCURRENCY };
+        let mut scan = ChainScan { bases, report, previous_ms: None, last_damaged: 0 };
+        let mut next = oldest.after + 1;
         for segment in next / Point::PER_SEGMENT.. {
             let listed = self.list_objects(&Point::segment_prefix(chain, segment)).await?;
-            if listed.is_empty() && segment > range.last.number / Point::PER_SEGMENT {
+            if listed.is_empty() && segment > next.max(newest.first) / Point::PER_SEGMENT {
                 break;
             }
-            // The listing also finds the points after a gap that the search took for the end.
             let sizes: BTreeMap<String, u64> = listed.into_iter().map(|it| (it.key, it.size)).collect();
-            let is_point = |number: &u64| sizes.contains_key(&Point::key(chain, *number));
+            let was_written = |it: &u64| *it <= newest.first || sizes.contains_key(&Point::key(chain, *it));
             let end =
-                (next..(segment + 1) * Point::PER_SEGMENT).rfind(is_point).map_or(next, |last| last + 1);
+                (next..(segment + 1) * Point::PER_SEGMENT).rfind(was_written).map_or(next, |last| last + 1);
             let checks: Vec<_> = (next..end).map(|it| self.verify_point(chain, it, depth, &sizes)).collect();
-            let mut checks = futures::stream::iter(checks).buffered(CONCURRENCY);
+            let mut checks = futures::stream::iter(checks).buffered(concurrency);
             while let Some(result) = checks.next().await {
-                let key = Point::key(chain, next);
-                let expected_ms = previous_ms.take();
                 match result {
-                    Ok(point) => {
-                        previous_ms = Some(point.time_ms);
-                        if let Some(Err(error)) = expected_ms.map(|time_ms| point.check_follows(time_ms)) {
-                            damaged.push((key.clone(), ObjstoreError::Chain { key, error }));
-                        }
-                    }
-                    Err(error) if error.is_corruption() => damaged.push((key, error)),
+                    Ok(point) => scan.add_point(point),
+                    Err(error) if error.is_corruption() => scan.add_damage(chain, next, error),
                     Err(error) => return Err(error),
                 }
                 next += 1;
             }
         }
-        Ok(damaged)
+        Ok(())
     }
 
     async fn verify_point(
@@ -410,15 +492,35 @@ impl Target {
         Ok(())
     }
 
-    /// Returns the newest base whose first point is at or before `at_ms`, of the chains before `below`.
-    async fn base_at(&self, at_ms: u64, below: u64) -> Result<Option<Base>, ObjstoreError> {
-        for (chain, job) in self.list_bases().await?.into_iter().rev().filter(|base| base.0 < below) {
-            let base = self.get_json(Base::key(chain, job), Base::from_json).await?;
-            if base.as_ref().is_some_and(|base| base.first_ms <= at_ms) {
-                return Ok(base);
+    /// Returns the newest base whose first point is at or before `at_ms`, of those before the chain and job
+    /// `below`. It passes over a corrupt base unless that could make a restore get an earlier point.
+    async fn base_at(&self, at_ms: u64, below: (u64, u64)) -> Result<Option<Base>, ObjstoreError> {
+        let mut bases = self.list_bases().await?;
+        bases.retain(|base| *base < below);
+        for of_chain in bases.chunk_by(|a, b| a.0 == b.0).rev() {
+            let mut damage = None;
+            for &(chain, job) in of_chain.iter().rev() {
+                match self.get_json(Base::key(chain, job), Base::from_json).await {
+                    Ok(Some(base)) if base.first_ms <= at_ms => return Ok(Some(base)),
+                    Ok(_) => {}
+                    Err(error) if error.is_damage() => damage = Some((chain, error)),
+                    Err(error) => return Err(error),
+                }
+            }
+            if let Some((chain, error)) = damage
+                && self.get_point(chain, 0).await?.is_none_or(|first| first.time_ms <= at_ms)
+            {
+                return Err(error);
             }
         }
         Ok(None)
+    }
+
+    /// Returns the number of some point of `chain` other than point 0.
+    async fn any_point_number(&self, chain: u64) -> Result<Option<u64>, ObjstoreError> {
+        let listed = self.list_some_objects(&Point::chain_prefix(chain), LIST_BATCH).await?;
+        let mut points = listed.iter().filter(|object| object.key.ends_with(".json"));
+        Ok(points.find_map(|object| Some(parse_key(&object.key)?.0)))
     }
 
     /// Returns the chain and the job of every base, oldest first.
@@ -449,6 +551,56 @@ impl Target {
         };
         parse(&key, &bytes).map(Some).map_err(|error| ObjstoreError::Chain { key, error })
     }
+}
+
+/// Derives the restorable ranges of one chain from its points, which it gets in order.
+struct ChainScan<'a> {
+    bases: &'a [Base],
+    report: &'a mut ChainReport,
+    /// The time of the previous point, if it could be read.
+    previous_ms: Option<u64>,
+    /// The number of the last damaged point, or 0.
+    last_damaged: u64,
+}
+
+impl ChainScan<'_> {
+    fn add_damage(&mut self, chain: u64, number: u64, error: ObjstoreError) {
+        self.report.damaged.push((Point::key(chain, number), error));
+        self.previous_ms = None;
+        self.last_damaged = number;
+    }
+
+    fn add_point(&mut self, point: Point) {
+        let Point { chain, number, .. } = point;
+        if let Some(Err(error)) = self.previous_ms.map(|time_ms| point.check_follows(time_ms)) {
+            let key = Point::key(chain, number);
+            return self.add_damage(chain, number, ObjstoreError::Chain { key, error });
+        }
+        self.previous_ms = Some(point.time_ms);
+        let mut bases = Vec::new();
+        for base in self.bases.iter().filter(|base| base.first == number && base.after >= self.last_damaged) {
+            match check_first_point(base, &point) {
+                Ok(()) => bases.push(base.clone()),
+                Err(error) => self.report.damaged.push((Base::key(chain, base.job), error)),
+            }
+        }
+        match self.report.ranges.last_mut() {
+            Some(range) if (range.last.chain, range.last.number + 1) == (chain, number) => {
+                range.bases.extend(bases);
+                range.last = point;
+            }
+            _ if bases.is_empty() => {}
+            _ => self.report.ranges.push(RestorableRange { bases, last: point }),
+        }
+    }
+}
+
+fn check_first_point(base: &Base, first: &Point) -> Result<(), ObjstoreError> {
+    if first.time_ms == base.first_ms {
+        return Ok(());
+    }
+    let error = ChainError::Corrupt("it and its first point are from different backups".to_owned());
+    Err(ObjstoreError::Chain { key: Base::key(base.chain, base.job), error })
 }
 
 /// Splits the name of an object of a continuous backup, `NUMBER[-SUFFIX].EXTENSION`, into its number and its

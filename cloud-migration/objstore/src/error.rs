@@ -226,6 +226,11 @@ impl ObjstoreError {
         }
     }
 
+    /// Returns true if a stored object is missing or invalid, so that reading it again will not help.
+    pub fn is_damage(&self) -> bool {
+        self.is_corruption() && !self.is_retryable()
+    }
+
     /// Returns true if a later retry may succeed without operator intervention.
     pub fn is_retryable(&self) -> bool {
         use ObjstoreError as E;

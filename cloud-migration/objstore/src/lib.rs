@@ -65,7 +65,7 @@ mod upload;
 mod verify;
 
 pub use address::{Cloud, STORE_PATH, TargetAddress};
-pub use chain::RestorableRange;
+pub use chain::{ChainReport, RestorableRange};
 pub use cpu_limit::with_cpu_permit;
 pub use credentials::{Credentials, INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR, STORE_URL_VAR};
 pub use download::{DumpItem, DumpStream};

@@ -164,8 +164,15 @@ async fn delete_backup(
     let describe = |error: ObjstoreError| error.to_string();
     // Someone may have deleted the newest backup, or the target may be a mount that is missing on this node.
     let newest = backups.kept.last().ok_or("no newer backup is retained")?;
-    if !open(newest).map_err(describe)?.has_manifest().await.map_err(describe)? {
-        return Err(format!("it is kept because the newest backup, {}, is missing", newest.url));
+    let dump = open(newest).map_err(describe)?;
+    match Box::pin(async { dump.check_lengths(&dump.get_manifest().await?).await }).await {
+        Err(error) if error.is_damage() => {
+            let url = &newest.url;
+            return Err(format!(
+                "it is kept because the newest backup, {url}, is missing or damaged: {error}"
+            ));
+        }
+        checked => checked.map_err(describe)?,
     }
     if expired.chain > 0 {
         let job = Job { target: Some(base.clone()), ..Job::default() };

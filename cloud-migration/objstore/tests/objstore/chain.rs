@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use flotilla_dump::{Base, IncrementObject, Manifest, Point, ShardMetadata, ShardRows};
-use flotilla_objstore::{ObjstoreError, Target, VerifyDepth};
+use flotilla_objstore::{ChainReport, ObjstoreError, Target, VerifyDepth};
 
 /// A directory with chains, in which point N of chain C has the time `100_000 * C + 10 * N`.
 struct Backup {
@@ -68,9 +68,15 @@ impl Backup {
         (point.chain, base.job, point.number)
     }
 
+    async fn verify(&self, depth: VerifyDepth) -> ChainReport {
+        let mut report = ChainReport::default();
+        let bases = self.target.read_bases(&mut report).await.unwrap();
+        self.target.verify_points(&bases, depth, &mut report).await.unwrap();
+        report
+    }
+
     async fn damaged(&self, depth: VerifyDepth) -> Vec<String> {
-        let range = self.target.restorable_ranges().await.unwrap().remove(0);
-        self.target.verify_points(&range, depth).await.unwrap().into_iter().map(|it| it.0).collect()
+        self.verify(depth).await.damaged.into_iter().map(|it| it.0).collect()
     }
 }
 
@@ -121,6 +127,8 @@ async fn owner_check_refuses_another_cluster_but_not_a_corrupt_first_point() {
     assert!(matches!(backup.target.check_owner("theirs").await, Err(ObjstoreError::Invalid(_))));
     backup.write(&Point::key(1, 0), b"corrupt");
     backup.target.check_owner("ours").await.expect("retention goes on");
+    assert_eq!(backup.target.next_chain("ours").await.unwrap(), 2, "the other points name the cluster too");
+    assert!(matches!(backup.target.next_chain("theirs").await, Err(ObjstoreError::Invalid(_))));
 }
 
 #[tokio::test]
@@ -244,4 +252,59 @@ async fn chain_that_began_while_the_clock_was_behind_does_not_hide_older_chains(
     {
         assert_eq!(backup.find(Some(at_ms)).await, expected);
     }
+}
+
+#[tokio::test]
+async fn damaged_point_costs_only_the_points_up_to_the_next_base() {
+    // The base after point 0 leads to the points from 2 on, and the one after point 9 to those from 11 on.
+    for (damaged, is_deleted) in (1..=13).flat_map(|number| [(number, false), (number, true)]) {
+        let backup = Backup::new();
+        backup.add_chain(1, 1..=14, &[0, 9]);
+        let key = Point::key(1, damaged);
+        backup.write(&key, &point(1, damaged).to_json()[..100]);
+        if is_deleted {
+            fs::remove_file(backup.path(&key)).unwrap();
+        }
+        let intact: Vec<u64> = (2..=14).filter(|it| *it < damaged || (*it >= 11 && damaged <= 9)).collect();
+        let report = backup.verify(VerifyDepth::Shallow).await;
+        let listed = report.ranges.iter().flat_map(|range| range.bases[0].first..=range.last.number);
+        assert_eq!(listed.collect::<Vec<_>>(), intact, "point {damaged}");
+        assert_eq!(backup.damaged(VerifyDepth::Shallow).await, [key]);
+        for (number, later_ms) in (2..=14).flat_map(|number| [(number, 0), (number, 9)]) {
+            // The search may find a point beyond the damage. The restore then fails when it reads that far.
+            match backup.target.find_point(Some(point(1, number).time_ms + later_ms)).await {
+                Ok((_, found)) => assert_eq!(found.number, number, "point {damaged}"),
+                Err(error) => assert!(!intact.contains(&number), "point {number}: {error}"),
+            }
+        }
+        assert!(backup.target.find_point(None).await.ok().is_none_or(|found| found.1.number == 14));
+    }
+}
+
+#[tokio::test]
+async fn corrupt_last_point_does_not_pass_for_the_end() {
+    let backup = Backup::new();
+    backup.add_chain(1, 1..=5, &[0]);
+    backup.write(&Point::key(1, 5), b"");
+    assert!(backup.target.find_point(None).await.unwrap_err().is_damage());
+    assert!(backup.target.newest_point(1, 3).await.unwrap_err().is_damage());
+    assert!(backup.target.last_point(1, 3).await.unwrap_err().is_damage());
+    assert_eq!(backup.find(Some(100_040)).await, (1, 0, 4));
+}
+
+#[tokio::test]
+async fn corrupt_base_is_replaced_by_an_older_one_only_within_its_chain() {
+    let backup = Backup::new();
+    backup.add_chain(1, 1..=5, &[0]);
+    backup.add_chain(2, 1..=9, &[0, 5]);
+    backup.write(&Base::key(2, 5), b"corrupt");
+    assert_eq!(backup.find(None).await, (2, 0, 9));
+    backup.write(&Base::key(2, 0), b"corrupt");
+    for at_ms in [None, Some(200_030)] {
+        assert!(backup.target.find_point(at_ms).await.unwrap_err().is_damage());
+    }
+    assert_eq!(backup.find(Some(100_030)).await, (1, 0, 3));
+    assert_eq!(backup.damaged(VerifyDepth::Shallow).await, [Base::key(2, 0), Base::key(2, 5)]);
+    assert_eq!(backup.target.newest_point(2, 3).await.unwrap().number, 9, "this standby needs no base");
+    assert!(backup.target.newest_point(1, 5).await.unwrap_err().is_damage());
 }

@@ -321,8 +321,8 @@ async fn last_point(target: &Target, chain: &ChainRecord) -> Result<Option<Point
     if chain.id == 0 {
         return Ok(None);
     }
-    match target.last_point(chain.id, chain.number, u64::MAX).await {
-        Err(error) if error.is_corruption() && !error.is_retryable() => {
+    match target.last_point(chain.id, chain.number).await {
+        Err(error) if error.is_damage() => {
             warn!(chain = chain.id, "the chain of the continuous backup has ended: {error}");
             Ok(None)
         }

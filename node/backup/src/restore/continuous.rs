@@ -2,6 +2,7 @@
 //!
 //! A request only changes the controller's record and then reports on it. The `follower` does the work.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{Kind, RestoreAction};
@@ -80,9 +81,33 @@ pub(super) async fn restore(
     request: &RunRequest,
     reporter: &ProgressReporter,
 ) -> Result<RestoreProgress, RestoreError> {
+    let mut corrupt_dumps = BTreeMap::new();
+    loop {
+        let result = Box::pin(restore_without(context, request, &corrupt_dumps, reporter)).await;
+        // Only loading a dump shows that its content is corrupt. An older base may lead to the same point.
+        if let Err(RestoreError::Standby(failure)) = &result
+            && failure.code == "dump_damaged"
+            && let Some(record) =
+                latest(context).await?.filter(|it| it.outcome() == RestoreOutcome::Abandoned)
+            && let Some(standby) = record.standby.filter(|standby| !standby.base_loaded)
+            && corrupt_dumps.insert(standby.base.url, failure.clone()).is_none()
+        {
+            continue;
+        }
+        return result;
+    }
+}
+
+/// Makes one attempt of [`restore`]. `corrupt_dumps` has the failures of earlier ones, by their base's URL.
+async fn restore_without(
+    context: &BackupContext,
+    request: &RunRequest,
+    corrupt_dumps: &BTreeMap<String, JobFailure>,
+    reporter: &ProgressReporter,
+) -> Result<RestoreProgress, RestoreError> {
     let RunRequest { url, credentials, follow, at_ms, .. } = request.clone();
     let target = open(context, &url, &credentials, RequestOptions::default())?;
-    let (base, point, source) = match Box::pin(check_point(context, &target, request)).await {
+    let (base, point, source) = match Box::pin(check_point(context, &target, request, corrupt_dumps)).await {
         Ok(checked) => checked,
         Err(error) => {
             // The restore goes on without its request. By the time that is repeated, the restore may be
@@ -112,7 +137,7 @@ pub(super) async fn restore(
     if follow {
         wait(context, id, Some(&point), reporter).await?;
         // Loading the base may have taken hours.
-        let (_, newest) = Box::pin(target.find_point(None)).await?;
+        let newest = Box::pin(target.newest_point(point.chain, point.number)).await?;
         wait(context, id, Some(&newest), reporter).await?;
         return Ok(reporter.done(RestorePhase::Following));
     }
@@ -124,9 +149,10 @@ async fn check_point(
     context: &BackupContext,
     target: &Target,
     request: &RunRequest,
+    corrupt_dumps: &BTreeMap<String, JobFailure>,
 ) -> Result<(StandbyBase, Point, String), RestoreError> {
     let at_ms = request.at_ms;
-    let (base, point) = Box::pin(find_point(target, at_ms)).await?;
+    let (mut base, point) = Box::pin(find_point(target, at_ms)).await?;
     // A local time that was given as UTC would restore the very mistake that it was meant to precede.
     if at_ms.saturating_sub(CLOCK_SKEW_MS_MAX) > context.env.clock.now_ms().max(point.time_ms) {
         let message =
@@ -143,8 +169,24 @@ async fn check_point(
             next.unwrap_or_default()
         )));
     }
-    let (base, source) = Box::pin(check_base(context, &request.url, &request.credentials, &base)).await?;
-    Ok((base, point, source))
+    if at_ms == 0 && !request.follow && target.has_later_chain(point.chain).await? {
+        return Err(RestoreError::Refused(format!(
+            "the newest points cannot be restored, because their full backup is unfinished or missing; use \
+             --at {} for the last point before them",
+            format_time_millis(point.time_ms)
+        )));
+    }
+    loop {
+        let checked = match corrupt_dumps.get(&base.url(&request.url)) {
+            Some(failure) => Err(RestoreError::Standby(failure.clone())),
+            None => Box::pin(check_base(context, &request.url, &request.credentials, &base)).await,
+        };
+        match checked {
+            Ok((base, source)) => return Ok((base, point, source)),
+            Err(RestoreError::Dump(error)) if !error.is_damage() => return Err(error.into()),
+            Err(error) => base = Box::pin(target.previous_base(&base)).await?.ok_or(error)?,
+        }
+    }
 }
 
 /// Lets the standby catch up with the backup, unless the request says otherwise, and publishes it.
@@ -172,17 +214,18 @@ pub(super) async fn promote(
     if !is_cutover && !request.force && standby.stop_point == 0 {
         let catch_up = async {
             let target = open(context, &record.url, &standby.credentials, FAIL_FAST)?;
-            let (_, newest) = target.find_point(None).await?;
+            let newest =
+                target.newest_point(standby.base.chain, standby.point.max(standby.base.first)).await?;
             wait(context, record.id, Some(&newest), reporter).await?;
             // That may have taken hours, in which the source may have come back.
-            let (_, newest) = target.find_point(None).await?;
+            let newest = target.newest_point(newest.chain, newest.number).await?;
             // If it has added points and failed again, the controller refuses to open without them.
             promotion.chain = newest.chain;
             promotion.min_point = newest.number;
             // A chain that has no base yet cannot be restored, but shows that the source runs.
-            let chain = target.next_chain(&newest.cluster).await? - 1;
+            let chain = newest.chain.max(target.next_chain(&newest.cluster).await? - 1);
             let from = if chain == newest.chain { newest.number } else { 0 };
-            let written = target.last_point(chain, from, u64::MAX).await?;
+            let written = target.last_point(chain, from).await?;
             let verdict = check_source_is_lost(&written, context.env.clock.now_ms());
             users::rules_of(newest.access.as_ref()).map(|rules| (rules, verdict))
         };
@@ -297,27 +340,18 @@ fn with_advice(failure: JobFailure, advice: &str) -> RestoreError {
     RestoreError::Standby(JobFailure { message: format!("{}; {advice}", failure.message), ..failure })
 }
 
-/// Returns the last point at or before `at_ms`, or the newest for 0. An error lists the restorable times.
+/// Returns the last point at or before `at_ms`, or the newest for 0. An error names the earliest time.
 async fn find_point(target: &Target, at_ms: u64) -> Result<(Base, Point), ObjstoreError> {
     let error = match target.find_point((at_ms != 0).then_some(at_ms)).await {
         Err(error @ ObjstoreError::Invalid(_)) => error,
         found => return found,
     };
-    let describe = |range: &RestorableRange| {
-        Some(format!(
-            "from {} to {}",
-            format_time_millis(range.bases.first()?.first_ms),
-            format_time_millis(range.last.time_ms)
-        ))
-    };
-    let ranges: Vec<String> = target.restorable_ranges().await?.iter().filter_map(describe).collect();
-    if ranges.is_empty() {
-        return Err(error);
-    }
+    let bases = target.read_bases(&mut ChainReport::default()).await?;
+    let earliest_ms = bases.iter().map(|base| base.first_ms).min().ok_or(error)?;
     Err(ObjstoreError::Invalid(format!(
-        "there is no point at or before {}; choose a time {}",
+        "there is no point at or before {}; choose a time from {} on that `flotilla backup list URL` shows",
         format_time_millis(at_ms),
-        ranges.join(", or ")
+        format_time_millis(earliest_ms)
     )))
 }
 

@@ -204,10 +204,11 @@ impl Follower<'_> {
         while !self.standby.is_complete() {
             let held = self.standby.point.max(self.standby.base.after);
             // Read the base first: only a point that is missing afterwards will never come.
-            let mut newest = None;
-            if window == 0 && check_base_at <= Instant::now() {
-                let missing = || ObjstoreError::NotFound { key: Base::PREFIX.to_owned() };
-                newest = Some(polled.newest_base().await?.ok_or_else(missing)?);
+            let chain = self.standby.base.chain;
+            let checks_base = window == 0 && check_base_at <= Instant::now();
+            let mut newer = None;
+            if checks_base {
+                newer = Box::pin(polled.base_after(chain, held)).await?;
                 check_base_at = Instant::now() + BASE_INTERVAL;
             }
             let points = self.read_points(&polled, held, window.max(1)).await?;
@@ -218,11 +219,10 @@ impl Follower<'_> {
                 continue;
             }
             window = 0;
-            let chain = self.standby.base.chain;
-            match newest {
+            match newer {
                 Some(base) if base.chain > chain => return Box::pin(self.reload(&base)).await,
-                Some(base) if base.chain == chain && base.first > held => return Err(self.missing(held + 1)),
-                Some(_) => {
+                Some(_) => return Err(self.missing(held + 1)),
+                None if checks_base => {
                     Box::pin(polled.check_successor(chain, held, self.standby.point_ms)).await?;
                     if self.standby.failure.take().is_some() {
                         self.propose(StandbyStep::Progress(self.standby.base.bytes)).await?;

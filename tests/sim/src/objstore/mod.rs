@@ -119,6 +119,16 @@ impl SimObjectStore {
         self.state.lock().bucket.object(key)
     }
 
+    /// Replaces the contents of an object by the result of `change`, or deletes it for `None`.
+    pub fn damage(&self, key: &str, change: impl FnOnce(&[u8]) -> Option<Vec<u8>>) {
+        let objects = &mut self.state.lock().bucket.objects;
+        let mut object = objects.remove(key).expect("the object exists");
+        if let Some(bytes) = change(&object.bytes) {
+            object.bytes = bytes.into();
+            objects.insert(key.to_owned(), object);
+        }
+    }
+
     /// Returns the keys of all objects and of all incomplete multipart uploads.
     pub fn keys(&self) -> (Vec<String>, Vec<String>) {
         self.state.lock().bucket.keys()

@@ -1,5 +1,6 @@
 //! Short runs with a continuous backup and a second cluster. The checks are in `src/continuous`.
 
+mod damage;
 mod following;
 mod scripted;
 

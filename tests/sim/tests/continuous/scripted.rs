@@ -25,16 +25,16 @@ use tokio::time::sleep;
 
 use crate::scripted::wait_until;
 
-const PREFIX: &str = "live/";
-const SECOND: Duration = Duration::from_secs(1);
+pub const PREFIX: &str = "live/";
+pub const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
 
-pub(super) struct Cluster {
+pub struct Cluster {
     pub world: Arc<World>,
     pub client: Client,
 }
 
-pub(super) async fn start(world: Arc<World>) -> Cluster {
+pub async fn start(world: Arc<World>) -> Cluster {
     tokio::spawn(world.net.clone().keep_alive());
     world.host_ids().into_iter().for_each(|id| world.start(id));
     let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), usize::MAX)).await;
@@ -42,7 +42,7 @@ pub(super) async fn start(world: Arc<World>) -> Cluster {
     Cluster { world, client }
 }
 
-pub(super) async fn restore(cluster: &Cluster, request: RunRequest) -> Result<(), String> {
+pub async fn restore(cluster: &Cluster, request: RunRequest) -> Result<(), String> {
     match Box::pin(request_restore(&cluster.world.client_env(1), 1, request)).await {
         RestoreOutcome::Done => Ok(()),
         RestoreOutcome::Failed(reason) => Err(reason),
@@ -51,7 +51,10 @@ pub(super) async fn restore(cluster: &Cluster, request: RunRequest) -> Result<()
 
 /// Returns a source that writes a point every second and keeps one base, and an empty cluster. `releases`
 /// has the cluster versions that the nodes of each support.
-async fn source_and_target(base_interval_ms: u64, releases: [SupportedVersions; 2]) -> (Cluster, Cluster) {
+pub async fn source_and_target(
+    base_interval_ms: u64,
+    releases: [SupportedVersions; 2],
+) -> (Cluster, Cluster) {
     let [source_plan, target_plan] = releases.map(|cluster_versions| SimPlan {
         nodes: 3,
         shards: 2,
@@ -67,7 +70,7 @@ async fn source_and_target(base_interval_ms: u64, releases: [SupportedVersions; 
     (source, target)
 }
 
-pub(super) async fn start_backup(world: &Arc<World>, prefix: &str, base_interval_ms: u64) {
+pub async fn start_backup(world: &Arc<World>, prefix: &str, base_interval_ms: u64) {
     let schedule = BackupSchedule {
         target: Some(JobTarget { url: url(prefix), ..JobTarget::default() }),
         interval_ms: base_interval_ms,
@@ -79,7 +82,7 @@ pub(super) async fn start_backup(world: &Arc<World>, prefix: &str, base_interval
     wait_until("the first base", || controller_state(world).0.chain.filter(|chain| chain.base != 0)).await;
 }
 
-pub(super) async fn source_and_standby(releases: [SupportedVersions; 2]) -> (Cluster, Cluster) {
+pub async fn source_and_standby(releases: [SupportedVersions; 2]) -> (Cluster, Cluster) {
     let (source, standby) = Box::pin(source_and_target(3_600_000, releases)).await;
     restore(&standby, RunRequest { url: url(PREFIX), follow: true, ..RunRequest::default() }).await.unwrap();
     (source, standby)
@@ -194,7 +197,7 @@ async fn standby_follows_a_source_with_another_cluster_version() {
     }
 }
 
-async fn assert_cutover_keeps_a_write(source: &Cluster, standby: &Cluster) {
+pub async fn assert_cutover_keeps_a_write(source: &Cluster, standby: &Cluster) {
     source.client.put("key", "new").await.unwrap();
     let from = source.client.admin();
     let to = standby.client.admin();

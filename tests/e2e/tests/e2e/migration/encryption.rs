@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
 use std::fs;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
@@ -145,6 +147,22 @@ async fn damage_in_a_continuous_backup_is_named_and_leaves_the_cluster_ready_for
         cluster.flotilla(command).await.expect(1, &[name, reason, "dump_damaged"]);
         fs::write(path, original).unwrap();
     }
+
+    let original = fs::read(point_path).unwrap();
+    fs::write(point_path, &original[..original.len() / 2]).unwrap();
+    let key_file = dir.path().join("key");
+    let mut options = fs::OpenOptions::new();
+    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&key_file).unwrap();
+    writeln!(file, "{BACKUP_KEY_VAR}={BACKUP_KEY}").unwrap();
+    let inspect = async |command| {
+        cluster
+            .flotilla(&["--json", "backup", command, &url, "--credentials-file", key_file.to_str().unwrap()])
+            .await
+    };
+    let listed = inspect("list").await.expect(0, &[point_path.file_name().unwrap().to_str().unwrap()]).json();
+    assert_eq!(listed[0]["to_ms"], point.previous_ms, "{listed}");
+    assert_eq!(inspect("verify").await.expect(1, &[]).json()["chains"], listed);
+    fs::write(point_path, original).unwrap();
 
     // These objects are authentic, but belong elsewhere.
     let dump = root.join(&base.name);
