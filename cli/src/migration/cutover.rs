@@ -124,7 +124,8 @@ impl ProgressLog {
 async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options: Options) -> Result<()> {
     if !global.json {
         output::stderr_line(
-            "if you interrupt this command, run it again or add --cancel: a fence never expires",
+            "if you interrupt this command, run it again; until its commit, a cutover cancels itself \
+             within a minute",
         );
     }
     let mut log = ProgressLog::default();
@@ -178,7 +179,8 @@ fn describe_interruption(record: Option<&Cutover>) -> &'static str {
             "the source is not fenced yet (run this command again, or add --cancel)"
         }
         Some(CutoverState::Fencing | CutoverState::Fenced) => {
-            "the source stays fenced (run this command again, or add --cancel)"
+            "the source is fenced for up to a minute, or for good if the standby was promoted (see `flotilla \
+             status`)"
         }
         Some(CutoverState::Committed) => "the source stays fenced (run this command again)",
         Some(CutoverState::Done) => "the source is fenced for good",

@@ -5,6 +5,7 @@
 //!   PREFIX/continuous/CHAIN/SEGMENT/N-DIGEST.rows    rows that changed between points N-1 and N
 //!   PREFIX/continuous/CHAIN/SEGMENT/N.json           point N; written after its rows
 //!   PREFIX/continuous/bases/CHAIN-JOB.json           the place of a dump in the chain
+//!   PREFIX/continuous/promoted/RESTORE               empty; an operator has promoted that standby
 //! ```
 //!
 //! A *point* is a state of the whole cluster, and its *increment* is the rows that changed since the previous

@@ -352,6 +352,26 @@ impl Target {
         }
     }
 
+    /// Records that an operator has promoted the standby whose restore has the id `restore`.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors).
+    pub async fn put_promotion(&self, restore: u64) -> Result<(), ObjstoreError> {
+        // A write could create a bucket or directory that is lost again.
+        if !self.list_chains().await?.is_empty() {
+            self.put(&promotion_key(restore), Bytes::new(), WriteMode::Overwrite).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether [`Self::put_promotion`] has recorded the promotion of `restore`.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors).
+    pub async fn has_promotion(&self, restore: u64) -> Result<bool, ObjstoreError> {
+        Ok(self.head(&promotion_key(restore)).await?.is_some())
+    }
+
     /// Takes the dump of `job` and all older ones out of `chain`, and deletes the points up to `after`, which
     /// preceded that dump. Later points stay for a restore that is running, or a standby that lags.
     ///
@@ -593,6 +613,10 @@ impl ChainScan<'_> {
             _ => self.report.ranges.push(RestorableRange { bases, last: point }),
         }
     }
+}
+
+fn promotion_key(restore: u64) -> String {
+    format!("{CONTINUOUS_PREFIX}promoted/{restore:016x}")
 }
 
 fn check_first_point(base: &Base, first: &Point) -> Result<(), ObjstoreError> {

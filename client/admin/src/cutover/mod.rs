@@ -24,8 +24,12 @@ use plan::{Facts, Step};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The same while the source is fenced, when clients are waiting too.
 const FENCED_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a call waits in one state of the record.
+/// How long a call waits in one state of the record, or for the source. The source itself cancels earlier.
 const STATE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The next step if the standby of a committed cutover will not return.
+pub(crate) const LOST_STANDBY_ADVICE: &str = "if the standby is lost for good, destroy it and run `flotilla \
+    migration cutover --cancel --force`";
 
 /// The next step for a fence of which the controller has no reliable record.
 pub(crate) const IN_DOUBT_ADVICE: &str = "if a standby was opened, use that cluster; if none was, abandon the \
@@ -68,16 +72,54 @@ pub enum CutoverError {
 /// `on_progress` is called repeatedly with the record's state and a description of the current step.
 ///
 /// # Errors
-/// See [`CutoverError`]. A cutover that stalls or fails a check is cancelled if the standby cannot be open.
-/// Otherwise the source may stay fenced: call this function again, or [`cancel`].
+/// See [`CutoverError`]. Before the commit, a cutover that stalls, fails a check or loses its standby is
+/// cancelled, by this call or within a minute by the source. After the commit, the call waits for the standby
+/// without a limit. If it then fails or is dropped, the source stays fenced: call it again, or [`cancel`].
 pub async fn run(
     source: &Admin,
     standby: &Admin,
     options: Options,
     mut on_progress: impl FnMut(CutoverState, &str),
 ) -> Result<Cutover, CutoverError> {
-    let mut entered = (CutoverState::Unspecified, Instant::now());
+    let is_outage = |error: &ClientError| error.is_retryable() || error.is_indeterminate();
     let mut has_begun = false;
+    let mut source_failed_at = None;
+    loop {
+        match Box::pin(take_steps(source, standby, options, &mut has_begun, &mut on_progress)).await {
+            Err(CutoverError::Standby(error)) if has_begun && is_outage(&error) => {
+                // The source's clients must not wait for the standby any longer, unless it may be open.
+                if let Err(refusal) = Box::pin(cancel(source, None, false)).await {
+                    tracing::debug!(%refusal, "cannot cancel the cutover whose standby does not respond");
+                }
+                if !read_record(source).await.is_ok_and(|it| it.state() == CutoverState::Committed) {
+                    return Err(CutoverError::Standby(error));
+                }
+                on_progress(
+                    CutoverState::Committed,
+                    &format!("waiting for the standby; {LOST_STANDBY_ADVICE}"),
+                );
+            }
+            Err(CutoverError::Source(error)) if has_begun && is_outage(&error) => {
+                if source_failed_at.get_or_insert_with(Instant::now).elapsed() >= STATE_TIMEOUT {
+                    return Err(CutoverError::Source(error));
+                }
+            }
+            result => return result,
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Does the work of [`run`] until a request fails. `has_begun` keeps it from beginning a second cutover.
+async fn take_steps(
+    source: &Admin,
+    standby: &Admin,
+    options: Options,
+    has_begun: &mut bool,
+    on_progress: &mut impl FnMut(CutoverState, &str),
+) -> Result<Cutover, CutoverError> {
+    let mut entered = (CutoverState::Unspecified, Instant::now());
+    let mut last_wait = String::new();
     loop {
         let facts = read_facts(source, standby).await?;
         let cutover = facts.cutover();
@@ -85,10 +127,12 @@ pub async fn run(
         if state != entered.0 {
             entered = (state, Instant::now());
         }
-        if has_begun && matches!(state, CutoverState::Cancelling | CutoverState::Cancelled) {
-            return Err(CutoverError::Refused("another command has cancelled the cutover".to_owned()));
+        if *has_begun && matches!(state, CutoverState::Cancelling | CutoverState::Cancelled) {
+            return Err(CutoverError::Refused(format!(
+                "the cutover took too long, or another command has cancelled it{last_wait}"
+            )));
         }
-        has_begun |= state == CutoverState::Preparing || state.needs_fence();
+        *has_begun |= state == CutoverState::Preparing || state.needs_fence();
         let step = match facts.next_step(options.max_lag) {
             Ok(step) => step,
             Err(problem) => return Err(give_up(source, standby, state, CutoverError::Refused(problem)).await),
@@ -101,7 +145,7 @@ pub async fn run(
                     check_users(source, standby).await?;
                 }
                 let refusal = calls::change(source, request).await?;
-                has_begun = refusal.is_none();
+                *has_begun = refusal.is_none();
                 refusal
             }
             Step::Change(request) => calls::change(source, request).await?,
@@ -125,7 +169,8 @@ pub async fn run(
         };
         let Some(reason) = waiting else { continue };
         on_progress(state, &reason);
-        if entered.1.elapsed() >= STATE_TIMEOUT {
+        last_wait = format!(" ({}: {reason})", state.name());
+        if entered.1.elapsed() >= STATE_TIMEOUT && state != CutoverState::Committed {
             return Err(give_up(source, standby, state, CutoverError::Stalled(reason)).await);
         }
         sleep(if state.needs_fence() { FENCED_POLL_INTERVAL } else { POLL_INTERVAL }).await;

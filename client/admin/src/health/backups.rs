@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_proto::format;
-use flotilla_proto::migration_v1::{GetBackupsResponse, Job, Standby};
+use flotilla_proto::migration_v1::{Cutover, GetBackupsResponse, Job, Standby};
 use serde::Serialize;
 
 use crate::health::groups::Groups;
@@ -154,7 +154,11 @@ pub fn schedule_problems(response: &GetBackupsResponse, now_ms: u64) -> Vec<Prob
         let message = format!("the scheduled backup is overdue by {}{cause}", format::millis(late_ms));
         problems.push(problem(message, next_step).aged(now_ms, late_ms));
     }
-    if let (Some(chain), Some(age_ms)) = (&backups.chain, backups.stale_point_ms(response.now_ms)) {
+    // A fenced cluster writes no point after the one that has all its data.
+    let has_last_point = |it: &Cutover| it.state().needs_fence() && backups.last_point_of(it).is_some();
+    if let (Some(chain), Some(age_ms)) = (&backups.chain, backups.stale_point_ms(response.now_ms))
+        && !backups.cutover.as_ref().is_some_and(has_last_point)
+    {
         let (cause, next_step) = match chain.error.as_str() {
             "" if chain.base == 0 => ("its chain waits for a full backup", "see `flotilla migration status`"),
             "" => ("the next one is not uploaded yet", "check the bandwidth to the backup's location"),

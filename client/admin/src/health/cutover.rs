@@ -3,11 +3,12 @@
 use flotilla_proto::format;
 use flotilla_proto::migration_v1::CutoverState;
 
-use crate::cutover::IN_DOUBT_ADVICE;
+use crate::cutover::{IN_DOUBT_ADVICE, LOST_STANDBY_ADVICE};
 use crate::health::groups::Groups;
 use crate::health::{ClusterView, Problem, ProblemKind, Severity};
 
-const RESUME: &str = "if `flotilla migration cutover` is no longer running, run it again, or add `--cancel`";
+const RESUME: &str = "if `flotilla migration cutover` is no longer running, run it again, or add `--cancel`; \
+    the cluster cancels by itself within a minute, unless the standby was promoted";
 
 pub(super) fn problem(view: &ClusterView, groups: &Groups) -> Option<Problem> {
     let fenced: Vec<u64> = groups.values().filter(|group| group.is_fenced()).map(|group| group.gid).collect();
@@ -15,6 +16,13 @@ pub(super) fn problem(view: &ClusterView, groups: &Groups) -> Option<Problem> {
     let cutover = backups.and_then(|backups| backups.cutover.clone()).unwrap_or_default();
     let state = cutover.state();
     let standby = &cutover.standby;
+    let finish = format!(
+        "unless it is still running, run `flotilla migration cutover --to ENDPOINTS` with the standby's \
+         endpoints; {LOST_STANDBY_ADVICE}"
+    );
+    let blocks = |cause: &str| {
+        format!("a cutover to cluster {standby} ({}) blocks all requests: {cause}", state.name())
+    };
     let (message, next_step) = match state {
         _ if cutover.is_in_doubt() => (
             "a recovery has lost the outcome of a cutover, which blocks all requests".to_owned(),
@@ -23,13 +31,19 @@ pub(super) fn problem(view: &ClusterView, groups: &Groups) -> Option<Problem> {
         CutoverState::Preparing => {
             (format!("a cutover to cluster {standby} is being prepared, and pauses config changes"), RESUME)
         }
-        CutoverState::Fencing | CutoverState::Fenced => {
-            (format!("a cutover to cluster {standby} ({}) blocks all requests", state.name()), RESUME)
+        CutoverState::Fencing => (blocks("not every group has confirmed the fence"), RESUME),
+        CutoverState::Fenced if backups.and_then(|backups| backups.last_point_of(&cutover)).is_none() => {
+            (blocks("the last point of the continuous backup is not uploaded yet"), RESUME)
         }
-        CutoverState::Committed => (
-            format!("a cutover to cluster {standby} ({}) blocks all requests", state.name()),
-            "if `flotilla migration cutover` is no longer running, run it again to open the standby",
+        CutoverState::Fenced => (
+            blocks(
+                "the standby has not confirmed the last point; if this lasts, it or the command has stopped",
+            ),
+            RESUME,
         ),
+        CutoverState::Committed => {
+            (blocks("the standby may be open, so the cluster does not cancel by itself"), finish.as_str())
+        }
         CutoverState::Done => (
             format!("cluster {standby} has replaced this cluster, which is fenced for good"),
             "point all clients at that cluster, then shut this one down",

@@ -115,6 +115,7 @@ fn fenced_cluster_serves_no_shard_and_names_its_replacement() {
     assert_eq!(expect(&view, &[(Cutover, "has fenced group 1")]).served_count(), 0);
     for (state, text) in [
         (CutoverState::Fenced, "run it again"),
+        (CutoverState::Committed, "run `flotilla migration cutover --to ENDPOINTS`"),
         (CutoverState::Done, "cluster b has replaced"),
         (CutoverState::Cancelled, "--cancel --force"),
     ] {
@@ -124,6 +125,25 @@ fn fenced_cluster_serves_no_shard_and_names_its_replacement() {
         view.backups = Some(GetBackupsResponse { backups, ..GetBackupsResponse::default() });
         expect(&view, &[(Cutover, text)]);
     }
+}
+
+#[test]
+fn stuck_cutover_blames_the_bucket_only_until_its_last_point_is_written() {
+    use flotilla_proto::migration_v1::{self, ChainRecord, CutoverState};
+    let view = |point_of| {
+        let state = CutoverState::Fenced.into();
+        let backups = Some(Backups {
+            cutover: Some(migration_v1::Cutover { id: 5, state, standby: "b".into(), ..Default::default() }),
+            chain: Some(ChainRecord { base: 1, cutover: point_of, ..ChainRecord::default() }),
+            schedule: Some(BackupSchedule::default()),
+            due_ms: u64::MAX,
+            ..Backups::default()
+        });
+        let backups = Some(GetBackupsResponse { backups, now_ms: 61_000, ..GetBackupsResponse::default() });
+        ClusterView { backups, ..cluster(1) }
+    };
+    expect(&view(0), &[(Cutover, "is not uploaded yet"), (BackupFailing, "bandwidth")]);
+    expect(&view(5), &[(Cutover, "the standby has not confirmed")]);
 }
 
 #[test]

@@ -104,7 +104,8 @@ pub async fn refuse_target(env: &Environment, cluster: &str, schedule: &BackupSc
     }
 }
 
-fn open(env: &Environment, schedule: &BackupSchedule) -> Result<Target, ObjstoreError> {
+/// Opens the location of `schedule`, with a single retry for each request.
+pub(crate) fn open(env: &Environment, schedule: &BackupSchedule) -> Result<Target, ObjstoreError> {
     target::open_fail_fast(env, &Job { target: schedule.target.clone(), ..Job::default() })
 }
 

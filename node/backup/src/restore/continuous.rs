@@ -12,10 +12,11 @@ use flotilla_cloud_migration::{
 };
 use flotilla_dump::{Base, Point};
 use flotilla_env::duration::format_time_millis;
-use flotilla_objstore::{ObjstoreError, RequestOptions, RestorableRange, Target};
+use flotilla_objstore::{ChainReport, ObjstoreError, RequestOptions, Target};
 use flotilla_proto::ctrl_v1::AccessRules;
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
 
 use super::importer::Importer;
 use super::progress::ProgressReporter;
@@ -28,6 +29,8 @@ use crate::target::{FAIL_FAST, RequestedLocation, open_location};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the restore may fail without progress before a request stops waiting for it.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a promotion tries to write to the backup's location, which may be lost.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How far a requested time may be ahead of this node's clock.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 /// For how long after two missed points the source still counts as running. It covers a failover there.
@@ -238,7 +241,21 @@ pub(super) async fn promote(
     let action =
         StandbyAction { restore: record.id, revision: 0, step: Some(StandbyStep::Promote(promotion)) };
     propose(context, Kind::Standby(action)).await?;
+    if !is_cutover {
+        Box::pin(announce_promotion(context, &record, standby)).await;
+    }
     await_served(context, record.id, rules, reporter).await
+}
+
+/// Tries to tell the source of the promotion. If a cutover to this standby has fenced it, it stays fenced.
+async fn announce_promotion(context: &BackupContext, record: &RestoreRecord, standby: &Standby) {
+    let put = async {
+        open(context, &record.url, &standby.credentials, FAIL_FAST)?.put_promotion(record.id).await?;
+        Ok::<(), RestoreError>(())
+    };
+    if !matches!(timeout(ANNOUNCE_TIMEOUT, put).await, Ok(Ok(()))) {
+        warn!("cannot record the promotion in the backup's location; keep the source down");
+    }
 }
 
 /// Fails if this cluster is a standby, whose source's clients may already be waiting for it to open.

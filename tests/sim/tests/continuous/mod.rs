@@ -3,6 +3,7 @@
 mod damage;
 mod following;
 mod scripted;
+mod unattended;
 
 use std::collections::BTreeMap;
 use std::path::Path;
