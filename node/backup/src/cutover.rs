@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a cutover may be prepared, and how long it may then keep the fence without a commit. With a
 /// failover and the lifting of the fence, that stays within the documented minute.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(50);
-/// How long the leader looks for a promotion, and how long it waits before it looks again.
+/// How long the leader looks for a promotion.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay after a group has not responded.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -38,6 +38,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub async fn run(context: BackupContext) {
     let mut timer = CommitTimer::default();
     let mut cancel_at = Instant::now();
+    // The cutover whose standby was promoted. That is final, so a later outage of the bucket changes nothing.
+    let mut promoted_id = None;
     loop {
         let controller = context.replicas.controller().map(|group| (group.machine(), group.is_leader()));
         // Followers watch too, so that a failover does not restart the timeout.
@@ -46,9 +48,10 @@ pub async fn run(context: BackupContext) {
         if let Some((machine, true)) = controller
             && let Some(cutover) = &machine.backups().cutover
         {
-            if is_overdue && cancel_at <= Instant::now() {
+            if is_overdue && promoted_id != Some(cutover.id) && cancel_at <= Instant::now() {
                 if Box::pin(is_promoted(&context, &machine, cutover)).await {
-                    cancel_at = Instant::now() + PROMOTION_TIMEOUT;
+                    warn!("not cancelling the cutover, because an operator has promoted its standby");
+                    promoted_id = Some(cutover.id);
                 } else {
                     let state = cutover.state().name();
                     warn!(state, "cancelling the cutover, because it was not committed in time");

@@ -82,24 +82,27 @@ pub async fn run(
     mut on_progress: impl FnMut(CutoverState, &str),
 ) -> Result<Cutover, CutoverError> {
     let is_outage = |error: &ClientError| error.is_retryable() || error.is_indeterminate();
-    let mut has_begun = false;
+    let mut seen = Seen::default();
     let mut source_failed_at = None;
     loop {
-        match Box::pin(take_steps(source, standby, options, &mut has_begun, &mut on_progress)).await {
-            Err(CutoverError::Standby(error)) if has_begun && is_outage(&error) => {
+        match Box::pin(take_steps(source, standby, options, &mut seen, &mut on_progress)).await {
+            Err(CutoverError::Standby(error)) if seen.has_begun && is_outage(&error) => {
                 // The source's clients must not wait for the standby any longer, unless it may be open.
-                if let Err(refusal) = Box::pin(cancel(source, None, false)).await {
+                if !seen.is_promoted
+                    && let Err(refusal) = Box::pin(cancel(source, None, false)).await
+                {
                     tracing::debug!(%refusal, "cannot cancel the cutover whose standby does not respond");
                 }
                 if !read_record(source).await.is_ok_and(|it| it.state() == CutoverState::Committed) {
                     return Err(CutoverError::Standby(error));
                 }
+                source_failed_at = None;
                 on_progress(
                     CutoverState::Committed,
                     &format!("waiting for the standby; {LOST_STANDBY_ADVICE}"),
                 );
             }
-            Err(CutoverError::Source(error)) if has_begun && is_outage(&error) => {
+            Err(CutoverError::Source(error)) if seen.has_begun && is_outage(&error) => {
                 if source_failed_at.get_or_insert_with(Instant::now).elapsed() >= STATE_TIMEOUT {
                     return Err(CutoverError::Source(error));
                 }
@@ -110,29 +113,39 @@ pub async fn run(
     }
 }
 
-/// Does the work of [`run`] until a request fails. `has_begun` keeps it from beginning a second cutover.
+/// What [`run`] remembers when a request fails.
+#[derive(Default)]
+struct Seen {
+    /// Whether a cutover was in progress. The call then begins no second one.
+    has_begun: bool,
+    /// Whether the standby was open when it last responded. The call then does not cancel without it.
+    is_promoted: bool,
+}
+
+/// Does the work of [`run`] until a request fails.
 async fn take_steps(
     source: &Admin,
     standby: &Admin,
     options: Options,
-    has_begun: &mut bool,
+    seen: &mut Seen,
     on_progress: &mut impl FnMut(CutoverState, &str),
 ) -> Result<Cutover, CutoverError> {
     let mut entered = (CutoverState::Unspecified, Instant::now());
     let mut last_wait = String::new();
     loop {
         let facts = read_facts(source, standby).await?;
+        seen.is_promoted = facts.is_promoted();
         let cutover = facts.cutover();
         let state = cutover.state();
         if state != entered.0 {
             entered = (state, Instant::now());
         }
-        if *has_begun && matches!(state, CutoverState::Cancelling | CutoverState::Cancelled) {
+        if seen.has_begun && matches!(state, CutoverState::Cancelling | CutoverState::Cancelled) {
             return Err(CutoverError::Refused(format!(
                 "the cutover took too long, or another command has cancelled it{last_wait}"
             )));
         }
-        *has_begun |= state == CutoverState::Preparing || state.needs_fence();
+        seen.has_begun |= state == CutoverState::Preparing || state.needs_fence();
         let step = match facts.next_step(options.max_lag) {
             Ok(step) => step,
             Err(problem) => return Err(give_up(source, standby, state, CutoverError::Refused(problem)).await),
@@ -145,7 +158,7 @@ async fn take_steps(
                     check_users(source, standby).await?;
                 }
                 let refusal = calls::change(source, request).await?;
-                *has_begun = refusal.is_none();
+                seen.has_begun = refusal.is_none();
                 refusal
             }
             Step::Change(request) => calls::change(source, request).await?,

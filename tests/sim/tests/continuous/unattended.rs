@@ -118,6 +118,9 @@ async fn source_stays_fenced_if_an_operator_has_promoted_the_standby() {
     sleep(MINUTE).await;
     restart(&source);
     sleep(15 * SECOND).await;
+    source.world.object_store.set_unavailable(true);
+    sleep(15 * SECOND).await;
     assert_fenced(&source).await;
+    source.world.object_store.set_unavailable(false);
     cut_over(&source, &standby).await.unwrap();
 }
