@@ -9,15 +9,19 @@ use flotilla_objstore::{ChainReport, ObjstoreError, RestorableRange, Target, Ver
 use serde_json::{Value, json};
 
 use super::target::{self, TargetArgs, to_exit_error};
+use crate::progress::Progress;
 use crate::{GlobalArgs, exit, output, table};
 
 /// Runs `flotilla backup list URL`.
 pub async fn list(global: &GlobalArgs, url: String, credentials_file: Option<PathBuf>) -> Result<()> {
     let args = TargetArgs { url, credentials_file };
+    let progress = Progress::spinner();
+    progress.set_label("checking every point");
     let check_dump =
         async |dump: &Target, manifest: &Manifest| dump.check_lengths(manifest).await.map(|()| Vec::new());
     let ChainReport { ranges, damaged } =
         Box::pin(check(&args, &target::open(&args)?, VerifyDepth::Shallow, check_dump)).await?;
+    drop(progress);
     for (key, error) in &damaged {
         output::stderr_line(format_args!("warning: {}", describe_damage(key, error)));
     }
