@@ -38,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub async fn run(context: BackupContext) {
     let mut timer = CommitTimer::default();
     let mut cancel_at = Instant::now();
-    // The cutover whose standby was promoted. That is final, so a later outage of the bucket changes nothing.
+    // The cutover whose standby was promoted. That is final, so the bucket is not asked again.
     let mut promoted_id = None;
     loop {
         let controller = context.replicas.controller().map(|group| (group.machine(), group.is_leader()));
@@ -49,16 +49,26 @@ pub async fn run(context: BackupContext) {
             && let Some(cutover) = &machine.backups().cutover
         {
             if is_overdue && promoted_id != Some(cutover.id) && cancel_at <= Instant::now() {
-                if Box::pin(is_promoted(&context, &machine, cutover)).await {
-                    warn!("not cancelling the cutover, because an operator has promoted its standby");
-                    promoted_id = Some(cutover.id);
-                } else {
-                    let state = cutover.state().name();
-                    warn!(state, "cancelling the cutover, because it was not committed in time");
-                    // This may be applied in a later state, so it must not claim that no fence is left.
-                    report(&context, cutover.change_to(CutoverState::Cancelling)).await;
-                    cancel_at = Instant::now() + RETRY_DELAY;
-                    continue;
+                match Box::pin(is_promoted(&context, &machine, cutover)).await {
+                    Ok(true) => {
+                        warn!("not cancelling the cutover, because an operator has promoted its standby");
+                        promoted_id = Some(cutover.id);
+                    }
+                    Ok(false) => {
+                        let state = cutover.state().name();
+                        warn!(state, "cancelling the cutover, because it was not committed in time");
+                        // This may be applied in a later state, so it must not claim that no fence is left.
+                        report(&context, cutover.change_to(CutoverState::Cancelling)).await;
+                        cancel_at = Instant::now() + RETRY_DELAY;
+                        continue;
+                    }
+                    Err(error) => {
+                        warn!(
+                            error,
+                            "cannot cancel the cutover until the bucket shows that its standby is not promoted"
+                        );
+                        cancel_at = Instant::now() + PROMOTION_TIMEOUT;
+                    }
                 }
             }
             reconcile(&context, &machine, cutover).await;
@@ -95,14 +105,19 @@ impl CommitTimer {
     }
 }
 
-/// Returns whether an operator is known to have promoted the standby of a fenced cluster. A bucket that does
-/// not respond must not prolong the outage, because it may have failed together with the standby.
-async fn is_promoted(context: &BackupContext, machine: &ShardCtrler, cutover: &Cutover) -> bool {
+/// Returns whether an operator has promoted the standby of a fenced cluster, or why that is unknown.
+async fn is_promoted(
+    context: &BackupContext,
+    machine: &ShardCtrler,
+    cutover: &Cutover,
+) -> Result<bool, String> {
     let Some(schedule) = machine.backups().schedule.as_ref().filter(|_| cutover.state().needs_fence()) else {
-        return false;
+        return Ok(false);
     };
     let look = async { archive::open(&context.env, schedule)?.has_promotion(cutover.restore).await };
-    matches!(timeout(PROMOTION_TIMEOUT, look).await, Ok(Ok(true)))
+    let found =
+        timeout(PROMOTION_TIMEOUT, look).await.map_err(|_| "the bucket did not respond".to_owned())?;
+    found.map_err(|error| error.to_string())
 }
 
 async fn reconcile(context: &BackupContext, machine: &ShardCtrler, cutover: &Cutover) {

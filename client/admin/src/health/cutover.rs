@@ -8,7 +8,7 @@ use crate::health::groups::Groups;
 use crate::health::{ClusterView, Problem, ProblemKind, Severity};
 
 const RESUME: &str = "if `flotilla migration cutover` is no longer running, run it again, or add `--cancel`; \
-    the cluster cancels by itself within a minute, unless the standby was promoted";
+    the cluster cancels by itself within a minute, if the bucket shows that the standby is not promoted";
 
 pub(super) fn problem(view: &ClusterView, groups: &Groups) -> Option<Problem> {
     let fenced: Vec<u64> = groups.values().filter(|group| group.is_fenced()).map(|group| group.gid).collect();

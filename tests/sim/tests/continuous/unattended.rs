@@ -58,13 +58,12 @@ async fn assert_fenced(source: &Cluster) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn source_cancels_within_a_minute_without_command_standby_or_bucket_and_across_failovers() {
+async fn source_cancels_within_a_minute_without_command_or_standby_and_across_failovers() {
     let (source, standby) = Box::pin(source_and_standby([SUPPORTED; 2])).await;
     for interrupted in [CutoverState::Preparing, CutoverState::Fencing] {
         kill_command_in(interrupted, &source, &standby).await;
         let deadline = Instant::now() + MINUTE;
         kill(&standby);
-        source.world.object_store.set_unavailable(true);
         for _ in 0..3 {
             sleep(12 * SECOND).await;
             let node = leader(&source.world, 0);
@@ -76,7 +75,6 @@ async fn source_cancels_within_a_minute_without_command_standby_or_bucket_and_ac
         sleep_until(deadline).await;
         assert_eq!(state(&source), CutoverState::Cancelled, "after {interrupted:?}");
         source.client.put("key", "old").await.unwrap();
-        source.world.object_store.set_unavailable(false);
         restart(&standby);
         sleep(10 * SECOND).await;
     }
@@ -117,10 +115,10 @@ async fn source_stays_fenced_if_an_operator_has_promoted_the_standby() {
     standby.client.put("key", "new").await.unwrap();
     sleep(MINUTE).await;
     restart(&source);
-    sleep(15 * SECOND).await;
-    source.world.object_store.set_unavailable(true);
-    sleep(15 * SECOND).await;
-    assert_fenced(&source).await;
-    source.world.object_store.set_unavailable(false);
+    for is_unavailable in [true, false] {
+        source.world.object_store.set_unavailable(is_unavailable);
+        sleep(15 * SECOND).await;
+        assert_fenced(&source).await;
+    }
     cut_over(&source, &standby).await.unwrap();
 }
