@@ -722,7 +722,7 @@ impl Client {
     }
 
     /// Checks `op` against the size limits and returns its shard.
-    fn validate_and_route(&self, op: &Op) -> Result<ShardId, ClientError> {
+    pub(crate) fn validate_and_route(&self, op: &Op) -> Result<ShardId, ClientError> {
         let view = self.context().topology.view();
         validate::validate_op(op)?;
         let shard = validate::primary_key(op).and_then(|key| view.shard(key));

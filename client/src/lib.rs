@@ -152,6 +152,7 @@ mod kv_request;
 mod lanes;
 mod leader_call;
 mod lock;
+mod lock_waiter;
 mod options;
 mod poll_key;
 mod prefix;
@@ -189,9 +190,9 @@ pub use flotilla_proto::ctrl_v1::{
 };
 pub use flotilla_proto::kv_v1::{Code, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW, Op, Reply, ValueType};
 pub use flotilla_types::{Bytes, ClusterId, GroupId, ShardConfig, ShardId};
-#[doc(hidden)]
-pub use lock::LOCK_BACKOFF;
 pub use lock::{Lock, LockLost, LockOptions};
+#[doc(hidden)]
+pub use lock_waiter::{LockTurn, LockWaiter};
 pub use options::{ClientOptions, IN_FLIGHT_MAX, LANES_MAX};
 #[doc(hidden)]
 pub use prefix::PrefixDeletion;

@@ -3,28 +3,25 @@
 //! A lock is an ordinary key with a TTL. Its value names the holder, and its version is the fencing token
 //! (Kleppmann, "How to do distributed locking", 2016). A compare-and-set creates the key, a keep-alive of
 //! that version renews it, and another compare-and-set deletes it. The shards know nothing of locks.
+//! Before it creates the key, a contender waits for its turn at the leader; see [`LockWaiter`].
 
 use std::time::Duration;
 
-use flotilla_env::Backoff;
+use flotilla_proto::kv_v1::LOCK_HOLDER_BYTES_MAX;
 use flotilla_types::Bytes;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::client::deadline_after;
 use crate::kv_request::display_key;
-use crate::{CasResult, Client, ClientError, Code, ErrorKind, Expected, validate};
+use crate::lock_waiter::{LockWaiter, check_holder};
+use crate::{BACKOFF, CasResult, Client, ClientError, Code, ErrorKind, Expected};
 
-/// The delays between a waiter's reads of a lock. A watch would add a change feed to the shard's writes.
-pub const LOCK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(400));
-const HOLDER_BYTES_MAX: usize = 256;
 /// The range of the TTL of a [`Lock`]. A shorter one could not be renewed in time.
 const TTL_MIN: Duration = Duration::from_secs(1);
 const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The delay after a failed renewal. It is shorter than the grace period that follows a freeze.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How often one attempt may lose the race between its read and its write.
-const RACES_MAX: usize = 3;
 
 /// Options for [`Client::lock`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -103,8 +100,8 @@ impl Lock {
 impl Client {
     /// Acquires the lock `key`, and renews it until the result is released or dropped.
     ///
-    /// Waiters read the key a few times per second, and are not served in order. The caller needs read and
-    /// write permission on the key. Deleting or writing the key breaks the lock.
+    /// Waiters get the lock in order of arrival, except after a change of the leader or a move of the shard.
+    /// The caller needs read and write permission on the key. Deleting or writing the key breaks the lock.
     ///
     /// # Errors
     /// [`ClientError::LockHeld`] if another holder still has the lock after the wait, and otherwise the same
@@ -132,13 +129,13 @@ impl Client {
         }
         let random = &self.context().env.random;
         let suffix = format!("/{:016x}", random.next_u64());
-        check_holder(&holder, HOLDER_BYTES_MAX - suffix.len())?;
-        let holder = holder + &suffix;
-        let wait_until = wait.map(deadline_after);
-        let mut backoff = LOCK_BACKOFF;
+        check_holder(&holder, LOCK_HOLDER_BYTES_MAX - suffix.len())?;
+        let wait_until = deadline_after(wait.unwrap_or(Duration::MAX));
+        let mut waiter = LockWaiter::new(key, holder + &suffix, ttl, wait_until)?;
+        let mut backoff = BACKOFF;
         let mut unknown = None;
         loop {
-            let error = match Box::pin(self.acquire_lease(&key, &holder, ttl)).await {
+            let error = match Box::pin(self.acquire_lease(&mut waiter)).await {
                 Ok(lease) => return Ok(lease.into_lock()),
                 Err(error) => error,
             };
@@ -151,28 +148,31 @@ impl Client {
             // A full disk needs an operator, so the caller must hear of it.
             let is_transient = (error.is_retryable() || error.is_indeterminate())
                 && error.kind() != ErrorKind::Refused(Code::DiskFull);
-            if !is_transient || wait_until.is_some_and(|until| Instant::now() >= until) {
+            if !is_transient || Instant::now() >= wait_until {
                 return Err(unknown.unwrap_or(error));
             }
-            let next = Instant::now() + backoff.next_delay(&**random);
-            sleep_until(wait_until.map_or(next, |until| until.min(next))).await;
+            sleep_until(wait_until.min(Instant::now() + backoff.next_delay(&**random))).await;
         }
     }
 
     /// Acquires a lock that has at least half of its TTL left.
-    async fn acquire_lease(&self, key: &Bytes, holder: &str, ttl: Duration) -> Result<Lease, ClientError> {
+    async fn acquire_lease(&self, waiter: &mut LockWaiter) -> Result<Lease, ClientError> {
         let client = self.without_idempotency_key();
-        let started = Instant::now();
+        let key = waiter.key.clone();
+        let ttl = waiter.ttl;
+        let mut first_sent_at = None;
         loop {
+            let Some(turn) = waiter.poll(&client).await? else { continue };
             let renewed_at = Instant::now();
-            let token = self.try_lock(key.clone(), holder, ttl).await?;
+            let Some(token) = waiter.acquire(&client, turn).await? else { continue };
             if renewed_at.elapsed() < ttl / 2 {
-                return Ok(Lease { client, key: key.clone(), token, ttl, renewed_at });
+                return Ok(Lease { client, key, token, ttl, renewed_at });
             }
+            let started = *first_sent_at.get_or_insert(renewed_at);
             if started.elapsed() >= self.timeout() {
                 client.unlock(key.clone(), token).await?;
                 return Err(ClientError::Timeout {
-                    operation: format!("locking \"{}\"", display_key(key)),
+                    operation: format!("locking \"{}\"", display_key(&key)),
                     after: started.elapsed(),
                     last_error: "each attempt took more than half of the TTL".to_owned(),
                     no_quorum: false,
@@ -188,48 +188,26 @@ impl Client {
     /// call renews the lock and returns the same token, so it is safe to repeat after an unknown outcome.
     ///
     /// # Errors
-    /// [`ClientError::LockHeld`] if the key exists with another value or without a TTL, and otherwise the
-    /// same as [`Client::put_with_ttl`].
+    /// [`ClientError::LockHeld`] if the key exists with another value or without a TTL, or if others wait
+    /// for it. Otherwise the same as [`Client::put_with_ttl`].
     pub async fn try_lock(
         &self,
         key: impl Into<Bytes>,
         holder: &str,
         ttl: Duration,
     ) -> Result<u64, ClientError> {
-        let key = key.into();
-        validate::ttl_ms(ttl)?;
-        check_holder(holder, HOLDER_BYTES_MAX)?;
+        let mut waiter = LockWaiter::new(key.into(), holder.to_owned(), ttl, Instant::now())?;
         let deadline = self.deadline();
         let client = || {
             self.without_idempotency_key().with_timeout(deadline.saturating_duration_since(Instant::now()))
         };
-        let held = |detail: String| ClientError::LockHeld { key: key.clone(), detail };
-        for _ in 0..RACES_MAX {
-            // Reading first keeps the waiters out of the Raft log.
-            let read = client().read(key.clone()).await?;
-            match read.value {
-                None => {
-                    let value = holder.to_owned();
-                    let created =
-                        client().compare_and_set_with_ttl(key.clone(), Expected::Absent, value, ttl).await?;
-                    if let CasResult::Done(written) = created {
-                        return Ok(written.version);
-                    }
-                }
-                Some(_) if read.expires_at_ms.is_none() => {
-                    return Err(held("its key has no TTL; delete the key, or use another".to_owned()));
-                }
-                Some(value) if value != holder.as_bytes() => {
-                    return Err(held(format!("the holder is \"{}\"; retry later", display_key(&value))));
-                }
-                Some(_) => {
-                    if client().keep_alive(key.clone(), ttl, Some(read.version)).await?.is_some() {
-                        return Ok(read.version);
-                    }
-                }
+        loop {
+            if let Some(turn) = waiter.poll(&client()).await?
+                && let Some(token) = waiter.acquire(&client(), turn).await?
+            {
+                return Ok(token);
             }
         }
-        Err(held("others acquired it first; retry later".to_owned()))
     }
 
     /// Releases the lock `key` if it is held with `token`, and returns whether it was.
@@ -243,13 +221,6 @@ impl Client {
         let deleted = self.compare_and_set(key, Expected::Version(token), None).await?;
         Ok(matches!(deleted, CasResult::Done(_)))
     }
-}
-
-fn check_holder(holder: &str, bytes_max: usize) -> Result<(), ClientError> {
-    if (1..=bytes_max).contains(&holder.len()) {
-        return Ok(());
-    }
-    Err(ClientError::Invalid(format!("the lock's holder has {} bytes: use 1 to {bytes_max}", holder.len())))
 }
 
 /// The state of the task that renews a [`Lock`].

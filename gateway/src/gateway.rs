@@ -18,6 +18,7 @@ use flotilla_types::{ClusterId, NodeId};
 use futures::stream::{BoxStream, StreamExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::service::Routes;
@@ -72,6 +73,8 @@ struct Inner {
     topology: watch::Receiver<TopologyView>,
     /// The calls in flight. It is closed when a shutdown begins.
     calls: TaskTracker,
+    /// Cancelled at the same time.
+    draining: CancellationToken,
     metrics: GatewayMetrics,
 }
 
@@ -151,6 +154,7 @@ impl Gateway {
             local,
             topology,
             calls,
+            draining: CancellationToken::new(),
             metrics,
         }))
     }
@@ -170,8 +174,14 @@ impl Gateway {
     /// so do all watches. A node does this before it closes its replicas.
     pub async fn drain(&self) {
         self.0.calls.close();
+        self.0.draining.cancel();
         let _ = timeout(DRAIN_TIMEOUT, self.0.calls.wait()).await;
         self.0.env.spawner.stop().await;
+    }
+
+    /// Waits until a shutdown begins.
+    pub(crate) async fn draining(&self) {
+        self.0.draining.cancelled().await;
     }
 
     /// Returns the node's cached topology.
@@ -270,7 +280,7 @@ impl Gateway {
         Arc::new(move |account| gateway.upgrade().map(|gateway| gateway.reserver(account)))
     }
 
-    /// Returns the client for watches, which has the default time limit.
+    /// Returns the client for watches and the polls of locks, which has the default time limit.
     pub(crate) fn watch_client(&self) -> Client {
         self.0.watches.with_idle_timeout(TIMEOUT_DEFAULT)
     }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use flotilla_client::LOCK_BACKOFF;
+use flotilla_client::LockWaiter;
 use flotilla_proto::v1;
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::Work;
 use flotilla_types::keys::{RESERVED_MESSAGE, is_reserved};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use crate::call::{Call, TIMEOUT_DEFAULT};
 use crate::error::{Error, Reason};
@@ -37,32 +37,34 @@ impl Gateway {
         let deadline = call.deadline.unwrap_or(now + wait + TIMEOUT_DEFAULT);
         let total = deadline.saturating_duration_since(now);
         let wait_until = now + wait.min(total - LAST_ATTEMPT_TIME.min(total / 4));
-        let mut backoff = LOCK_BACKOFF;
-        // The gateway polls in place of the client library, so that a revocation or a shutdown ends the wait.
-        loop {
-            match self.try_lock(call, &request, deadline).await {
-                Err(error) if error.reason == Reason::LockHeld && Instant::now() < wait_until => {}
-                result => return result,
-            }
-            sleep_until(wait_until.min(Instant::now() + backoff.next_delay(&*self.env().random))).await;
-        }
-    }
-
-    async fn try_lock(
-        &self,
-        call: &Call,
-        request: &v1::LockRequest,
-        deadline: Instant,
-    ) -> Result<v1::LockResponse, Error> {
-        check_key(call, &request.key)?;
-        check_ttl(request.ttl_ms)?;
-        let ttl = Duration::from_millis(request.ttl_ms);
+        let v1::LockRequest { key, holder, ttl_ms, .. } = request;
+        check_key(call, &key)?;
+        check_ttl(ttl_ms)?;
+        let mut waiter = LockWaiter::new(key.clone(), holder, Duration::from_millis(ttl_ms), wait_until)?;
         let _in_flight = self.begin_on_keys(deadline).await?;
-        // Most attempts only read, and must not delay the connection's releases.
-        let _permit = call.permit(Work::GatewayRead, deadline).await?;
-        let client = self.client_for(call, Size::Small, deadline)?;
-        let token = Box::pin(client.try_lock(request.key.clone(), &request.holder, ttl)).await?;
-        Ok(v1::LockResponse { token })
+        loop {
+            // A poll is short, so a revocation soon ends the wait. Like a watch, it takes no permit, and uses
+            // connections on which it delays no other requests.
+            let timeout = deadline.saturating_duration_since(Instant::now() + waiter.poll_time());
+            let client = self.watch_client().with_account(call.caller.account());
+            let client = match call.deadline {
+                Some(_) => client.with_timeout(timeout),
+                None => client.with_idle_timeout(timeout),
+            };
+            let turn = tokio::select! {
+                biased;
+                () = self.draining() => return Err(Error::shutting_down()),
+                turn = waiter.poll(&client) => turn,
+            };
+            check_key(call, &key)?;
+            let Some(turn) = turn? else { continue };
+            // An acquisition must not delay the connection's releases.
+            let _permit = call.permit(Work::GatewayRead, deadline).await?;
+            let client = self.client_for(call, Size::Small, deadline)?;
+            if let Some(token) = waiter.acquire(&client, turn).await? {
+                return Ok(v1::LockResponse { token });
+            }
+        }
     }
 
     /// Releases a lock.

@@ -214,6 +214,8 @@ class Client:
     def lock(self, key: Data, *, ttl: float = 30, wait: float | None = None) -> Lock:
         """Acquires the lock `key`, which expires after `ttl` unless this process renews it. It is not reentrant.
 
+        Waiters get the lock in order of arrival.
+
         `ttl` is from 1 second to 1 day. Raises `LockHeldError` if another holder keeps the lock for `wait`. With
         `None` it waits without a limit, also through an outage once it has found the lock held. If a node fails
         during the call, the key may stay locked without a holder for one `ttl`.

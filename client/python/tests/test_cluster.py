@@ -1,16 +1,22 @@
 """Tests against the secure three-node cluster of tests/e2e-extended/tests/e2e_extended/interop/python.rs.
 
 That harness passes the credentials of root in the usual variables, and a token for `user/` in USER_TOKEN.
+HTTP_ADDRESS is the HTTP port of the first endpoint's node.
 """
 
 import contextlib
+import http.client
 import io
 import itertools
+import json
 import os
+import ssl
 import threading
+import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
+from unittest import mock
 
 import grpc
 
@@ -99,6 +105,38 @@ class Cluster(unittest.TestCase):
             self.assertGreater(second.token, first.token)
             self.assertRaises(flotilla.LockLostError, first.release)
             self.assertRaises(flotilla.LockHeldError, self.client.lock, "broken", wait=0.1)
+
+    def test_lock_is_shared_evenly_with_http_clients_that_ask_again_at_once(self):
+        tls = ssl.create_default_context(cafile=os.environ["FLOTILLA_CA_CERT"])
+        tls.load_cert_chain(os.environ["FLOTILLA_CERT"], os.environ["FLOTILLA_KEY"])
+        # All use one node, so that a slow one delays all alike.
+        with mock.patch.dict(os.environ, FLOTILLA_ENDPOINTS=os.environ["FLOTILLA_ENDPOINTS"].split(",")[0]):
+            client = self.enterContext(flotilla.Client.from_env(timeout=60))
+        started, turns = set(), []
+
+        @contextlib.contextmanager
+        def http_lock(name):
+            with contextlib.closing(http.client.HTTPSConnection(os.environ["HTTP_ADDRESS"], context=tls)) as node:
+                node.request("POST", f"/v1/lock/fair?holder={name}&ttl=1h&wait=1m")
+                token = json.load(node.getresponse())["token"]
+                yield
+                node.request("DELETE", f"/v1/lock/fair?token={token}")
+                self.assertEqual(node.getresponse().status, 204)
+
+        def contend(name):
+            while len(turns) < 32:
+                with http_lock(name) if name.startswith("http") else client.lock("fair", wait=60):
+                    started.add(name)
+                    if len(started) == len(names):
+                        turns.append(name)
+                    time.sleep(0.03)
+
+        names = ["http-1", "http-2", "python-1", "python-2"]
+        with ThreadPoolExecutor(len(names)) as pool:
+            list(pool.map(contend, names))
+        self.assertGreaterEqual(min(map(turns.count, names)), 5, turns)
+        # A holder gets the lock again only if all others are slow to ask.
+        self.assertLessEqual(sum(first == second for first, second in itertools.pairwise(turns)), 2, turns)
 
     def test_transaction_that_checked_the_token_does_not_commit_after_the_lock_is_broken(self):
         def function(tx):

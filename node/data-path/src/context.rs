@@ -19,6 +19,7 @@ use crate::disk::DiskUpkeep;
 use crate::error::NodeError;
 use crate::kv::command_handler::CommandHandler;
 use crate::kv::expiry::ExpiryPacer;
+use crate::kv::lock_waiters::LockWaiters;
 use crate::kv::txn::Transactions;
 use crate::kv::watch::{Watches, end_lapsed_feeds};
 use crate::links::Links;
@@ -79,6 +80,8 @@ pub struct NodeContext {
     pub transactions: Transactions,
     /// The polls of watchers.
     pub watches: Watches,
+    /// The clients that wait for a lock.
+    pub lock_waiters: LockWaiters,
     /// The requests that this node's replicas have answered.
     pub request_metrics: Arc<RequestMetrics>,
     fatal: watch::Sender<Option<Arc<NodeError>>>,
@@ -127,6 +130,7 @@ impl NodeContext {
             cpu: CpuUsage::default(),
             expiry: ExpiryPacer::default(),
             transactions: Transactions::new(env.clone(), cluster),
+            lock_waiters: LockWaiters::default(),
             watches: Watches::new(&env.memory, env.failpoints.clone()),
             request_metrics: Arc::default(),
             fatal: watch::Sender::default(),

@@ -202,6 +202,8 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<v1::CountResponse>(),
     message_kind::<v1::DeletePrefixRequest>(),
     message_kind::<v1::DeletePrefixResponse>(),
+    message_kind::<kv_v1::PollLockRequest>(),
+    message_kind::<kv_v1::PollLockResponse>(),
 ];
 
 const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {

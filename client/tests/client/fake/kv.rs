@@ -83,6 +83,13 @@ impl ShardKvService for FakeService {
         Err(Status::internal("not implemented by the fake"))
     }
 
+    async fn poll_lock(
+        &self,
+        _: Request<flotilla_proto::kv_v1::PollLockRequest>,
+    ) -> Result<Response<flotilla_proto::kv_v1::PollLockResponse>, Status> {
+        Err(Status::internal("not implemented by the fake"))
+    }
+
     async fn poll_key(
         &self,
         _: Request<flotilla_proto::kv_v1::PollKeyRequest>,

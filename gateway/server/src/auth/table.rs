@@ -47,7 +47,7 @@ pub const RPCS: &[(&str, Methods)] = &[
     (
         "flotilla.kv.v1.ShardKvService",
         &[
-            (User, &["Command", "CommandStream", "Scan", "Changes"]),
+            (User, &["Command", "CommandStream", "Scan", "Changes", "PollLock"]),
             (User, &["GetStatus", "ListLeaders"]),
             (AdminRead, &["GetDigest"]),
             (Admin, &["ResetClock", "Compact"]),

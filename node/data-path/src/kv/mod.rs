@@ -17,7 +17,7 @@
 //! `txn` coordinates the transactions that span groups or only read. `lock_queue` delays any request that
 //! meets one of their locks. `reservations` delays the writes to keys that a gateway has reserved.
 //!
-//! `watch` serves the long polls of watchers.
+//! `watch` serves the long polls of watchers, and `lock_waiters` those of clients that wait for a lock.
 //!
 //! This layer decides nothing about data or ownership. It may reject a request early, but only with the reply
 //! that the state machine would give. `reply` converts Raft errors into replies.
@@ -28,6 +28,7 @@
 pub mod command_handler;
 pub mod expiry;
 mod lock_queue;
+pub mod lock_waiters;
 mod parked;
 mod quota;
 mod read;

@@ -10,8 +10,8 @@ use flotilla_proto::kv_v1::{
     CommandStreamResponse, CompactRequest, CompactResponse, Consistency, DeleteShardsDataRequest,
     DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
     GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse,
-    PollKeyRequest, PollKeyResponse, Reply, ReserveRequest, ReserveResponse, ResetClockRequest,
-    ResetClockResponse, ScanPage, ScanRequest, ScanResponse,
+    PollKeyRequest, PollKeyResponse, PollLockRequest, PollLockResponse, Reply, ReserveRequest,
+    ReserveResponse, ResetClockRequest, ResetClockResponse, ScanPage, ScanRequest, ScanResponse,
 };
 use flotilla_server::metrics::{Operation, Outcome};
 use flotilla_server::quota::{ClientQuota, Work};
@@ -111,6 +111,19 @@ impl ShardKvService for KvHandler {
         let first =
             responses.next().await.ok_or_else(|| Status::unavailable("the node is stopping: retry"))?;
         Ok(Response::new(Box::pin(stream::iter([first]).chain(responses).map(Ok))))
+    }
+
+    async fn poll_lock(
+        &self,
+        request: Request<PollLockRequest>,
+    ) -> Result<Response<PollLockResponse>, Status> {
+        let _in_flight = self.context.replicas.in_flight_calls().token();
+        let handler = self.commands.for_request(&request)?;
+        let result = Box::pin(handler.poll_lock(request.into_inner())).await;
+        Ok(Response::new(result.unwrap_or_else(|mut reply| {
+            complete_for_client(&mut reply, &self.context.topology, &self.context.replicas);
+            PollLockResponse { reply, is_turn: false }
+        })))
     }
 
     async fn poll_key(&self, request: Request<PollKeyRequest>) -> Result<Response<PollKeyResponse>, Status> {

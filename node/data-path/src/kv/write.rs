@@ -101,6 +101,7 @@ impl CommandHandler {
                 }
             }
             self.hooks.before_propose(routed);
+            self.context.lock_waiters.before_propose(routed);
             if routed.reply.is_none() {
                 // Under overload, many writes time out before they are applied. They must count too.
                 if is_leader && machine.serves(routed.shard) {
@@ -138,10 +139,11 @@ impl CommandHandler {
         }
     }
 
-    /// Reports an applied write to the test hooks and the log, and counts it towards the expiry rate of its
-    /// shards.
+    /// Reports an applied write to the test hooks, the waiters of locks and the log, and counts it towards
+    /// the expiry rate of its shards.
     fn record_applied(&self, routed: &RoutedCommand, reply: &Reply, now_ms: u64) {
         self.hooks.on_applied(routed, reply);
+        self.context.lock_waiters.on_applied(routed, reply);
         if reply.code() == Code::ReadOnly {
             log_refused_keep_alive(&routed.group.machine(), &routed.to_write(now_ms), reply);
         }

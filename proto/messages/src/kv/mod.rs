@@ -28,4 +28,9 @@ pub use idempotency::{IDEMPOTENCY_CALL_MAX, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTEN
 pub use query::{LockMode, Query, QueryResult, ScanPage, ScanQuery};
 pub use transfer::{ROUNDS_SEALED, TransferReply};
 
+/// The maximum length of the holder of a lock.
+pub const LOCK_HOLDER_BYTES_MAX: usize = 256;
+/// The longest time for which a leader holds a [`PollLockRequest`]. The next shows that the waiter lives.
+pub const LOCK_POLL_TIME_MAX: core::time::Duration = core::time::Duration::from_secs(1);
+
 use crate::generated::kv::v1 as generated;

@@ -1,5 +1,7 @@
 //! Locks under faults. All holders share the simulated clock, so their terms can be compared exactly.
 
+mod fairness;
+
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;

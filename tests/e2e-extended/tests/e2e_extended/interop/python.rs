@@ -48,7 +48,7 @@ async fn package_is_typed_and_applies_each_write_once_while_nodes_are_killed() {
     run(python(site).args(["-m", "mypy", &config, "flotilla"]).env_remove("PYTHONPATH")).await;
     run(python(site).arg(format!("{PACKAGE}/tests/test_retries.py"))).await;
 
-    let cluster = Cluster::builder().nodes(3).shards(4).secure().weight(Weight::Medium).start().await;
+    let cluster = Cluster::builder().nodes(3).shards(4).secure().http().weight(Weight::Medium).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
     let token = secure::add_user(&client, "user", vec![Grant::new(Permission::Write, "user/")]).await;
@@ -60,6 +60,7 @@ async fn package_is_typed_and_applies_each_write_once_while_nodes_are_killed() {
         .env("FLOTILLA_CERT", cluster.certs_dir().join("client-root.crt"))
         .env("FLOTILLA_KEY", cluster.certs_dir().join("client-root.key"))
         .env("USER_TOKEN", token)
+        .env("HTTP_ADDRESS", cluster.node(1).spec().http.as_ref().expect("an HTTP port"))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(std::fs::File::create(&log).expect("a log file"))
