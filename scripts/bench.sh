@@ -16,6 +16,7 @@
 #   scaling      puts, transactions and gets on 3, 6 and 9 nodes with equal CPU limits, beside etcd
 #   balancing    throughput and moves while 6 such nodes spread hot shards that start in one group
 #   moves        shard moves in a cluster of nine groups
+#   locks        hand-overs and the longest wait of eight contenders for one lock, beside etcd
 #   redis        the Redis protocol: SET with and without pipelines, and a script beside four INCR loops
 #   collections  lists, hashes, sorted sets and BullMQ, beside a replicated Valkey and Kvrocks
 #   k6           puts and gets through plain gRPC beside etcd, with Grafana's k6 as the load generator
@@ -48,6 +49,7 @@
 #   BENCH_WATCHERS        transactions: number of watchers (default: 1000)
 #   BENCH_MOVES           moves: number of moves (default: 4)
 #   BENCH_SHARD_BYTES     moves: size of the moving shard (default: 100MB)
+#   BENCH_HOLDS           locks: times for which a contender holds the lock (default: 0,50ms)
 #   BENCH_ELEMENTS        collections: size of the large ones, a multiple of 1000 (default: 1000000)
 #   BENCH_BACKUP_MB       backup: size of the data in MB; the disk needs ten times as much (default: 2000)
 #   BENCH_BACKUP_MEMORY   backup: memory limit of each of the six nodes (default: 512MiB)
@@ -62,7 +64,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/dist/flotilla}
-readonly ALL_PARTS="comparison groups ycsb large transactions gateway distance moves redis k6 backup \
+readonly ALL_PARTS="comparison groups ycsb large transactions gateway distance moves locks redis k6 backup \
 collections scaling balancing"
 readonly PARTS=${BENCH_PARTS:-${ALL_PARTS% collections *}} PEERS=${BENCH_PEERS-etcd redis}
 readonly RESULTS=${BENCH_RESULTS:-wiki/performance} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
@@ -347,6 +349,18 @@ run_distance() {
 run_moves() {
     start_cluster 0 --groups 9
     "$FLOTILLA-lab" bench move --moves "${BENCH_MOVES:-4}" --shard-bytes "${BENCH_SHARD_BYTES:-100MB}"
+}
+
+run_locks() {
+    local holds=${BENCH_HOLDS:-0,50ms} hold targets=flotilla,gateway
+    start_cluster 0
+    if has_peer etcd; then add_etcd; fi
+    for hold in ${holds//,/ }; do
+        for _ in $(seq "$ROUNDS"); do
+            "$FLOTILLA-lab" bench locks --target "$targets" --etcd "$ETCD_ENDPOINTS" --hold "$hold" \
+                --duration "$RUN_SECONDS"
+        done
+    done
 }
 
 # print_ratio TITLE: reads two rates for each round, and prints those of the round with the median ratio.

@@ -97,7 +97,7 @@ pub struct WorkloadArgs {
     #[arg(long, default_value = "10s", value_parser = duration::parse)]
     duration: Duration,
     /// Length of the unmeasured warm-up; 0 disables it
-    #[arg(long, default_value = "2s", value_parser = parse_warm_up)]
+    #[arg(long, default_value = "2s", value_parser = parse_duration_or_zero)]
     warm_up: Duration,
     /// Number of runs per target; the run with the median throughput is reported
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -118,7 +118,7 @@ pub struct WorkloadArgs {
     seed: u64,
 }
 
-fn parse_warm_up(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
     if text.trim_start_matches('0').trim_end_matches('s').is_empty() {
         Ok(Duration::ZERO)
     } else {

@@ -10,6 +10,7 @@
 //! | `bench large` | [`local`] | throughput, write amplification and memory over one long run |
 //! | `bench plot` | [`results`] | nothing; it draws saved results |
 //! | `bench delay` | [`delay`] | nothing; it delays the connections to a port |
+//! | `bench locks` | [`locks`] | the hand-overs and the fairness of a contended lock |
 //! | `bench move` | [`shard_move`] | the speed of shard moves and their effect on clients |
 //! | `bench restart` | [`restart`] | write gaps during leader transfers, restarts and crashes |
 //! | `bench transactions` | [`transactions`] | transactions across groups, and the cost of watchers |
@@ -17,6 +18,7 @@
 mod delay;
 mod load;
 mod local;
+mod locks;
 mod matrix;
 mod restart;
 mod results;
@@ -68,6 +70,8 @@ enum BenchCommand {
     Plot(results::PlotArgs),
     /// Forward a local port with a delay, to simulate the distance between nodes
     Delay(delay::DelayArgs),
+    /// Compare the hand-overs and the longest wait of eight contenders for one lock
+    Locks(locks::LocksArgs),
     /// Measure the speed of shard moves and their effect on clients
     Move(shard_move::MoveArgs),
     /// Measure write gaps during leader transfers, restarts and crashes in a cluster started by `flotilla up`
@@ -86,6 +90,7 @@ pub async fn run(global: &GlobalArgs, args: BenchArgs) -> Result<()> {
         Some(BenchCommand::Transactions(args)) => Box::pin(transactions::run(global, *args)).await,
         Some(BenchCommand::Plot(args)) => results::plot(&args),
         Some(BenchCommand::Delay(args)) => delay::run(&args),
+        Some(BenchCommand::Locks(args)) => Box::pin(locks::run(global, args)).await,
         Some(BenchCommand::Restart(args)) => Box::pin(restart::run(global, args)).await,
         Some(BenchCommand::Move(args)) => Box::pin(shard_move::run(global, args)).await,
     }

@@ -1,8 +1,8 @@
 //! The etcd adapter, which calls etcd's gRPC API through tonic. It uses etcd's default reads, which are
 //! linearizable.
 //!
-//! The messages have the names and tags of etcd's `rpc.proto` and `kv.proto`, and only the fields that the
-//! benchmark uses.
+//! The messages have the names and tags of etcd's `rpc.proto`, `kv.proto` and `v3lock.proto`, and only the
+//! fields that the benchmark uses.
 
 use std::time::Duration;
 
@@ -78,6 +78,38 @@ struct ResponseHeader {
     member_id: u64,
 }
 
+#[derive(Message)]
+struct LeaseGrantRequest {
+    #[prost(int64, tag = "1")]
+    ttl: i64,
+}
+
+#[derive(Message)]
+struct LeaseGrantResponse {
+    #[prost(int64, tag = "2")]
+    id: i64,
+}
+
+#[derive(Message)]
+struct LockRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    name: Bytes,
+    #[prost(int64, tag = "2")]
+    lease: i64,
+}
+
+#[derive(Message)]
+struct LockResponse {
+    #[prost(bytes = "bytes", tag = "2")]
+    key: Bytes,
+}
+
+#[derive(Message)]
+struct UnlockRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+}
+
 /// A connection to one member.
 #[derive(Clone)]
 pub struct EtcdStore(Box<Grpc<Channel>>);
@@ -127,6 +159,23 @@ impl EtcdStore {
     async fn range(&mut self, request: RangeRequest) -> Result<Vec<KeyValue>, StoreError> {
         let response: RangeResponse = self.call("/etcdserverpb.KV/Range", request).await?;
         Ok(response.kvs)
+    }
+
+    pub(super) async fn grant_lease(&mut self, ttl: Duration) -> Result<i64, StoreError> {
+        let request = LeaseGrantRequest { ttl: ttl.as_secs().cast_signed() };
+        let response: LeaseGrantResponse = self.call("/etcdserverpb.Lease/LeaseGrant", request).await?;
+        Ok(response.id)
+    }
+
+    pub(super) async fn with_lock(
+        &mut self,
+        name: Bytes,
+        lease: i64,
+        work: impl Future<Output = ()>,
+    ) -> Result<(), StoreError> {
+        let LockResponse { key } = self.call("/v3lockpb.Lock/Lock", LockRequest { name, lease }).await?;
+        work.await;
+        self.call("/v3lockpb.Lock/Unlock", UnlockRequest { key }).await
     }
 }
 

@@ -49,6 +49,21 @@ impl GatewayStore {
         request.set_timeout(self.timeout);
         request
     }
+
+    pub(super) async fn with_lock(
+        &mut self,
+        key: Bytes,
+        holder: i64,
+        work: impl Future<Output = ()>,
+    ) -> Result<(), StoreError> {
+        let holder = holder.to_string();
+        let request =
+            self.request(v1::LockRequest { key: key.clone(), holder, ttl_ms: 30_000, wait_ms: 10_000 });
+        let token = self.kv.lock(request).await.map_err(to_store_error)?.into_inner().token;
+        work.await;
+        let request = self.request(v1::UnlockRequest { key, token });
+        self.kv.unlock(request).await.map(drop).map_err(to_store_error)
+    }
 }
 
 impl Store for GatewayStore {

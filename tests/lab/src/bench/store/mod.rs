@@ -115,6 +115,26 @@ impl AnyStore {
         let endpoints = endpoints.join(",");
         opened.map_err(|reason| BenchError::Connect { target: target.name(), endpoints, reason })
     }
+
+    /// Returns the id of a new contender for locks. In etcd that is a lease, which lasts for `time`.
+    pub async fn new_holder(&mut self, time: Duration) -> Result<i64, StoreError> {
+        if let Self::Etcd(store) = self { store.grant_lease(time).await } else { Ok(rand::random()) }
+    }
+
+    /// Waits for the lock `key`, runs `work`, and releases the lock.
+    pub async fn with_lock(
+        &mut self,
+        key: Bytes,
+        holder: i64,
+        work: impl Future<Output = ()>,
+    ) -> Result<(), StoreError> {
+        match self {
+            Self::Flotilla(store) => store.with_lock(key, work).await,
+            Self::Gateway(store) => store.with_lock(key, holder, work).await,
+            Self::Etcd(store) => store.with_lock(key, holder, work).await,
+            Self::Redis(_) => unreachable!("`bench locks` refuses this target"),
+        }
+    }
 }
 
 // The futures are boxed to keep the combined future small. Unboxed, it would be as large as the largest of
