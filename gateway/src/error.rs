@@ -51,7 +51,8 @@ impl Error {
     /// useful.
     pub fn is_retryable(&self) -> bool {
         use tonic::Code::{Aborted, ResourceExhausted, Unavailable};
-        matches!(self.code(), Aborted | ResourceExhausted | Unavailable)
+        // A fence may be lifted, and a load balancer soon chooses the successor.
+        self.reason == Reason::Fenced || matches!(self.code(), Aborted | ResourceExhausted | Unavailable)
     }
 
     /// Returns the gRPC status code. An unknown outcome is never `UNAVAILABLE`, which libraries and proxies

@@ -5,10 +5,11 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use flotilla_client::{Admin, Client, ClientOptions, Reserver, TopologyView};
+use flotilla_client::{Admin, Client, ClientError, ClientOptions, Reserver, TopologyView};
 use flotilla_env::memory::Share;
 use flotilla_env::net::ConnectionClass;
 use flotilla_env::{Environment, Spawner};
+use flotilla_proto::ctrl_v1::Fence;
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::RequestMetrics;
 use flotilla_server::quota::NodeQuota;
@@ -241,12 +242,18 @@ impl Gateway {
         if self.0.calls.is_closed() { Err(Error::shutting_down()) } else { Ok(token) }
     }
 
-    /// Admits a call that needs a shard group, unless no group has ever joined.
+    /// Admits a call that needs a shard group, unless no group has ever joined or the cluster has a successor.
     ///
     /// # Errors
-    /// Fails in that case, and like [`Self::begin`].
+    /// Fails in those cases, and like [`Self::begin`].
     pub async fn begin_on_keys(&self, deadline: Instant) -> Result<TaskTrackerToken, Error> {
         let token = self.begin(deadline).await?;
+        // The groups would refuse too, but only while the old nodes that still run have a quorum.
+        let fence = self.0.topology.borrow().registry.fence.clone();
+        if let Some(Fence { successor, endpoints }) = fence.filter(|fence| !fence.endpoints.is_empty()) {
+            let operation = "the request".to_owned();
+            return Err(ClientError::Replaced { operation, successor, endpoints }.into());
+        }
         if self.0.topology.borrow().config.num == 0 {
             // Only the controller can tell, because the node hears of the first join a moment after it.
             let admin = self.client(Size::Small, deadline.min(Instant::now() + TOPOLOGY_TIMEOUT))?.admin();

@@ -87,7 +87,6 @@ impl Gateway {
         let range = key_range(&request)?;
         check_permission(call, &range)?;
         let cursor = parse_cursor(&request.cursor)?;
-        let lists_all = request.list && cursor.is_none();
         let _in_flight = self.begin_on_keys(call.deadline()).await?;
         let mut watcher = Box::new(Watcher {
             client: self.watch_client().with_account(call.caller.account()),
@@ -106,7 +105,8 @@ impl Gateway {
         watcher.source().await?;
         watcher.record_source();
         let mut first = vec![watcher.response(Vec::new())];
-        if lists_all {
+        // A cursor from another cluster also causes a list, and that cluster may have had more shards.
+        if watcher.is_listing() {
             first.push(watcher.response(vec![marker(Kind::ResetAll)]));
         }
         let (sender, mut queue) = mpsc::channel(1);

@@ -22,7 +22,7 @@
 //!
 //! The connection answers every command that it has started, up to the first whose outcome is unknown. Only
 //! `CLIENT KILL`, eviction and the end of a shutdown's drain close it at once. A blocked command gets no
-//! reply if its client stops sending or the node shuts down.
+//! reply if its client stops sending, the node shuts down, or a cutover fences the cluster.
 //!
 //! It also closes after a transient error. Further commands may be in transit, and it could not tell which of
 //! them were sent before the client saw the error, and so must not run.
@@ -46,7 +46,7 @@ use flotilla_types::mutants::{self, Mutant};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream, ReadBuf};
 use tokio::time::{Sleep, sleep, timeout};
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::CancellationToken;
 
 use super::batch::{AtomicBatch, BatchOutcome};
 use super::blocking;
@@ -88,6 +88,13 @@ const PERMIT_BYTES: usize = 64 * 1024;
 const PASSES_MAX: usize = 4;
 /// How long input is read and discarded before the socket is closed.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
+/// For how long a load balancer may still choose a fenced node. HAProxy's defaults take up to 6 seconds.
+/// Meanwhile new connections are closed without an error, because libraries retry only after that.
+const LOAD_BALANCER_DELAY: Duration = Duration::from_secs(10);
+/// How long such a connection waits first, so that a few retries outlast the load balancer's delay.
+const FENCED_CLOSE_DELAY: Duration = Duration::from_secs(2);
+const FENCED: &str = "CLUSTERDOWN this cluster is fenced by a cutover and runs no commands: connect to the \
+                      cluster that replaces it, or see `flotilla status`";
 
 /// The Redis port of one node. Cheap to clone.
 #[derive(Clone)]
@@ -164,6 +171,11 @@ impl RedisServer {
         let quota = state.call().quota;
         let executor = state.executor().clone();
         let killed = state.killed();
+        match quota.fence().age() {
+            Some(age) if age < LOAD_BALANCER_DELAY => sleep(FENCED_CLOSE_DELAY).await,
+            Some(_) => state.refusal = Some(FENCED.to_owned()),
+            None => {}
+        }
         {
             let mut connection = Connection::new(&mut *socket, quota, &executor, &self.metrics, stop);
             tokio::select! {
@@ -212,8 +224,9 @@ struct Connection<'a> {
     quota: ClientQuota,
     executor: &'a Executor,
     metrics: &'a RedisMetrics,
-    /// The signal of a shutdown. It is `None` once the connection admits no more commands and discards input.
-    admitting_until: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    /// Ends at a shutdown or a fence. It is `None` once the connection admits no more commands and discards
+    /// input.
+    admitting_until: Option<BoxFuture<'static, ()>>,
     /// The bytes that have been read and not parsed.
     input: VecDeque<u8>,
     parser: Parser,
@@ -242,6 +255,8 @@ impl<'a> Connection<'a> {
         metrics: &'a RedisMetrics,
         stop: CancellationToken,
     ) -> Self {
+        let fence_begun = quota.fence().begun();
+        let admitting_until = async move { stop.run_until_cancelled(fence_begun).await.unwrap_or_default() };
         Self {
             socket,
             socket_state: SocketState::Open,
@@ -249,7 +264,7 @@ impl<'a> Connection<'a> {
             quota,
             executor,
             metrics,
-            admitting_until: Some(Box::pin(stop.cancelled_owned())),
+            admitting_until: Some(Box::pin(admitting_until)),
             input: VecDeque::new(),
             parser: Parser::default(),
             has_waited_for_memory: false,

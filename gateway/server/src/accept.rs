@@ -37,7 +37,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_stream::Stream;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
 use crate::http_server::{Handling, ProgressTracker};
@@ -397,6 +397,8 @@ pub struct Connection {
     handshake: Option<Handshake>,
     /// Set only on the HTTP port.
     pub(crate) handling: Option<Arc<Handling>>,
+    /// Set only on the gRPC ports, to learn when the connection has ended.
+    pub(crate) on_drop: Option<DropGuard>,
 }
 
 /// A handshake in progress.
@@ -429,6 +431,7 @@ impl Connection {
             evicted,
             handshake,
             handling: None,
+            on_drop: None,
         }
     }
 

@@ -1,7 +1,9 @@
 //! The server on a node's two gRPC ports.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use flotilla_env::Environment;
 use flotilla_env::keepalive::{KeepaliveSocket, ProgressReporter, Remote};
@@ -14,9 +16,12 @@ use flotilla_env::tls::Tls;
 use flotilla_proto::not_applied;
 use flotilla_proto::v1::ErrorReason;
 use futures::future::{Either, ready};
-use futures::{TryFutureExt, TryStreamExt};
+use futures::{StreamExt, TryFutureExt, stream};
 use http_body_util::BodyExt;
 use tokio::net::TcpListener;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -25,7 +30,7 @@ use tower::ServiceExt;
 use tower::util::MapRequestLayer;
 
 use crate::Port;
-use crate::accept::{self, Acceptor, ConnectionInfo};
+use crate::accept::{self, Acceptor, Connection, ConnectionInfo};
 use crate::coalesce::CoalescingSocket;
 use crate::quota::{ClientQuota, Footprint, NodeQuota};
 use crate::request_memory;
@@ -39,6 +44,10 @@ const TOO_MANY_CALLS: &str = "the node has too many open calls for its memory li
 /// Below this memory limit, clients get smaller flow control windows. HTTP/2 buffers a whole window of a
 /// request that waits for memory.
 const FULL_WINDOWS_LIMIT_BYTES: usize = 2 << 30;
+/// The services that the gateway's users call. The Rust client and the CLI call neither.
+const GATEWAY_PATHS: [&str; 2] = ["/flotilla.v1.Kv/", "/grpc.health.v1.Health/"];
+/// How long a fenced node keeps a connection after its first such call. gRPC libraries connect again at once.
+const CONNECTION_TIME_MIN: Duration = Duration::from_millis(250);
 
 /// Binds `address` on the network of `env`. Port 0 selects a free port. All connections share `quota`.
 ///
@@ -111,33 +120,7 @@ impl Listener for TcpGrpcListener {
         // Even a refused call takes memory for a moment, so a small node also accepts fewer at a time.
         let streams_max =
             (CONCURRENT_STREAMS_MAX / (window_divisor * window_divisor)).max(CONCURRENT_STREAMS_MIN);
-        let acceptor = Acceptor::new(socket, limits).with_quota(quota).with_tls(tls, port);
-        let routes = routes.prepare();
-        let service = tower::service_fn(move |mut request: http::Request<Body>| {
-            let info = request.extensions_mut().remove::<(ConnectionInfo, Arc<ProgressReporter>)>();
-            let (info, reporter) = info.expect("the server adds it to every request");
-            request.extensions_mut().insert(reporter);
-            let quota = info.quota.clone();
-            if port != Port::Peer && !quota.may_open_call() {
-                let status = tonic::Status::resource_exhausted(TOO_MANY_CALLS);
-                let refusal = not_applied(ErrorReason::Overloaded, status).into_http::<Body>();
-                return Either::Left(ready(Ok(refusal)));
-            }
-            info.add_to(request.extensions_mut());
-            // Other nodes bound what they send, and Raft must not wait for the memory of clients.
-            let footprint = (port != Port::Peer).then(|| quota.footprint());
-            if let Some(footprint) = &footprint {
-                request = request_memory::meter(request, quota.clone(), footprint.clone());
-            } else {
-                quota.set_peer();
-            }
-            let response = routes.clone().oneshot(request);
-            Either::Right(response.map_ok(|response| response.map(|body| track_body(body, quota, footprint))))
-        });
-        let remote = if port == Port::Peer { Remote::Node } else { Remote::Client };
-        let sockets = acceptor
-            .map_ok(move |connection| CoalescingSocket::new(KeepaliveSocket::new(connection, remote, || {})));
-        Server::builder()
+        let server = Server::builder()
             .http2_keepalive_interval(Some(SERVER_KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(TRANSFER_TIME_MAX))
             .initial_stream_window_size(STREAM_WINDOW_BYTES / window_divisor)
@@ -146,11 +129,79 @@ impl Listener for TcpGrpcListener {
             .max_concurrent_streams(streams_max)
             // The calls that time out while this process is stalled arrive together with their resets. By
             // default, 20 of those close the connection. Each costs no more than an open call.
-            .http2_max_pending_accept_reset_streams(Some(CONCURRENT_STREAMS_MAX as usize))
-            .serve_with_incoming_shutdown(service, sockets, stop.cancelled_owned())
-            .await
-            .map_err(|source| NetworkError::Serve { address, source: source.into() })
+            .http2_max_pending_accept_reset_streams(Some(CONCURRENT_STREAMS_MAX as usize));
+        let mut acceptor = Acceptor::new(socket, limits).with_quota(quota).with_tls(tls, port);
+        let routes = routes.prepare();
+        let mut connections = JoinSet::new();
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => break,
+                Some(Ok(connection)) = acceptor.next() => {
+                    let stop = stop.child_token();
+                    connections.spawn(serve_connection(server.clone(), connection, routes.clone(), port, stop));
+                }
+                Some(joined) = connections.join_next() => {
+                    if let Ok(Err(source)) = joined {
+                        return Err(NetworkError::Serve { address, source: source.into() });
+                    }
+                }
+            }
+        }
+        drop(acceptor);
+        while connections.join_next().await.is_some() {}
+        Ok(())
     }
+}
+
+/// Serves one connection until it ends. If `stop` is cancelled or the [fence](crate::fence) demands it, the
+/// client gets a `GOAWAY`, and its open calls go on. tonic can send that only to all connections of a server,
+/// so each connection has its own.
+async fn serve_connection(
+    server: Server,
+    mut connection: Connection,
+    routes: Routes,
+    port: Port,
+    stop: CancellationToken,
+) -> Result<(), tonic::transport::Error> {
+    connection.on_drop = Some(stop.clone().drop_guard());
+    let quota = connection.quota().clone();
+    let gateway_called = Arc::new(Notify::new());
+    let called = gateway_called.clone();
+    let fenced = async move {
+        called.notified().await;
+        sleep(CONNECTION_TIME_MIN).await;
+        quota.fence().begun().await;
+    };
+    let service = tower::service_fn(move |mut request: http::Request<Body>| {
+        if GATEWAY_PATHS.iter().any(|prefix| request.uri().path().starts_with(prefix)) {
+            gateway_called.notify_one();
+        }
+        let info = request.extensions_mut().remove::<(ConnectionInfo, Arc<ProgressReporter>)>();
+        let (info, reporter) = info.expect("the server adds it to every request");
+        request.extensions_mut().insert(reporter);
+        let quota = info.quota.clone();
+        if port != Port::Peer && !quota.may_open_call() {
+            let status = tonic::Status::resource_exhausted(TOO_MANY_CALLS);
+            let refusal = not_applied(ErrorReason::Overloaded, status).into_http::<Body>();
+            return Either::Left(ready(Ok(refusal)));
+        }
+        info.add_to(request.extensions_mut());
+        // Other nodes bound what they send, and Raft must not wait for the memory of clients.
+        let footprint = (port != Port::Peer).then(|| quota.footprint());
+        if let Some(footprint) = &footprint {
+            request = request_memory::meter(request, quota.clone(), footprint.clone());
+        } else {
+            quota.set_peer();
+        }
+        let response = routes.clone().oneshot(request);
+        Either::Right(response.map_ok(|response| response.map(|body| track_body(body, quota, footprint))))
+    });
+    let remote = if port == Port::Peer { Remote::Node } else { Remote::Client };
+    let socket = CoalescingSocket::new(KeepaliveSocket::new(connection, remote, || {}));
+    // The server would shut down at the end of the stream.
+    let sockets = stream::iter([io::Result::Ok(socket)]).chain(stream::pending());
+    let shutdown = async move { stop.run_until_cancelled(fenced).await.unwrap_or_default() };
+    server.serve_with_incoming_shutdown(service, sockets, shutdown).await
 }
 
 /// Counts the frames of a response against `quota` until HTTP/2 has written them to the socket. An evicted
@@ -171,6 +222,7 @@ mod tests {
 
     use super::*;
 
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     const HEADERS: u8 = 1;
     const RST_STREAM: u8 = 3;
     const SETTINGS: u8 = 4;
@@ -179,6 +231,57 @@ mod tests {
     fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
         let length = u8::try_from(payload.len()).expect("a short payload");
         [&[0, 0, length, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+    }
+
+    /// Returns the type and the stream of the next frame.
+    async fn read_frame(client: &mut TcpStream) -> (u8, u32) {
+        let mut header = [0; 9];
+        let read = tokio::time::timeout(Duration::from_secs(60), client.read_exact(&mut header)).await;
+        read.expect("a frame arrives").expect("the connection stays open");
+        let [_, high, low, kind, _, stream @ ..] = header;
+        let mut payload = vec![0; usize::from(u16::from_be_bytes([high, low]))];
+        client.read_exact(&mut payload).await.expect("a payload");
+        (kind, u32::from_be_bytes(stream))
+    }
+
+    #[tokio::test]
+    async fn fence_sends_goaway_only_to_users_of_the_gateway_and_their_calls_finish() {
+        let quota = Arc::new(NodeQuota::default());
+        let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+        let listener =
+            bind(&Environment::real(), any_port, Port::Client, quota.clone()).await.expect("a port");
+        let address = listener.address();
+        let finish = CancellationToken::new();
+        let finished = finish.clone();
+        let routes = axum::Router::new().fallback(move || finished.clone().cancelled_owned());
+        tokio::spawn(listener.serve(routes.into(), CancellationToken::new()));
+        let call = async |path: &str| {
+            let length = u8::try_from(path.len()).expect("a short path");
+            let headers = [&[0x83, 0x86, 4, length], path.as_bytes(), &[1, 1, b'a']].concat();
+            let bytes = [PREFACE, &frame(SETTINGS, 0, 0, &[]), &frame(HEADERS, 5, 1, &headers)].concat();
+            let mut client = TcpStream::connect(address).await.expect("connect");
+            client.write_all(&bytes).await.expect("write");
+            client
+        };
+
+        let mut operator = call("/flotilla.kv.v1.ShardKvService/GetStatus").await;
+        let mut early = call("/flotilla.v1.Kv/Put").await;
+        quota.fence.set(true);
+        while read_frame(&mut early).await.0 != GOAWAY {}
+        let mut late = call("/grpc.health.v1.Health/Check").await;
+        while read_frame(&mut late).await.0 != GOAWAY {}
+        finish.cancel();
+        while read_frame(&mut early).await != (HEADERS, 1) {}
+        read_response_without_goaway(&mut operator, 1).await;
+    }
+
+    async fn read_response_without_goaway(client: &mut TcpStream, stream: u32) {
+        loop {
+            match read_frame(client).await {
+                (HEADERS, id) if id == stream => return,
+                (kind, _) => assert_ne!(kind, GOAWAY),
+            }
+        }
     }
 
     #[tokio::test]
@@ -190,7 +293,7 @@ mod tests {
         let mut client = TcpStream::connect(listener.address()).await.expect("connect");
         // A complete request for `POST http://a/`.
         let call = |stream| frame(HEADERS, 5, stream, &[0x83, 0x86, 0x84, 1, 1, b'a']);
-        let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+        let mut bytes = PREFACE.to_vec();
         bytes.extend(frame(SETTINGS, 0, 0, &[]));
         for stream in (1..LAST_STREAM).step_by(2) {
             bytes.extend(call(stream));
@@ -200,16 +303,7 @@ mod tests {
         client.write_all(&bytes).await.expect("write");
 
         tokio::spawn(listener.serve(Routes::default(), CancellationToken::new()));
-        loop {
-            let mut header = [0; 9];
-            client.read_exact(&mut header).await.expect("the connection stays open");
-            assert_ne!(header[3], GOAWAY);
-            if header[3] == HEADERS && header[5..] == LAST_STREAM.to_be_bytes() {
-                break;
-            }
-            let mut payload = vec![0; usize::from(u16::from_be_bytes([header[1], header[2]]))];
-            client.read_exact(&mut payload).await.expect("a payload");
-        }
+        read_response_without_goaway(&mut client, LAST_STREAM).await;
     }
 
     #[tokio::test]
@@ -232,7 +326,7 @@ mod tests {
                 return;
             }
             assert!(!call.is_finished());
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            sleep(Duration::from_millis(10)).await;
         }
         panic!("no progress was reported");
     }

@@ -3,12 +3,15 @@
 //! It does not offer HTTP/2. A connection therefore carries one request at a time, and the limits on
 //! connections also bound the requests in flight and their headers.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::tls::Tls;
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::TryFutureExt;
+use futures::future::{BoxFuture, OptionFuture};
+use http::HeaderValue;
+use http::header::CONNECTION;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
@@ -104,6 +107,9 @@ pub fn serve(
 
 async fn serve_connection(mut connection: Connection, routes: Routes) {
     let info = connection.connect_info();
+    let quota = connection.quota().clone();
+    // A connection that arrives during a fence gets one response, which may be an operator's.
+    let fence_begins = OptionFuture::from(quota.fence().age().is_none().then(|| quota.fence().begun()));
     let handling = Arc::new(Handling::default());
     connection.handling = Some(handling.clone());
     let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
@@ -115,13 +121,31 @@ async fn serve_connection(mut connection: Connection, routes: Routes) {
             error
         };
         let request = request.map(|body| Body::new(body.map_err(hold)));
-        routes.clone().oneshot(request).inspect(move |_| drop(handler))
+        let quota = quota.clone();
+        routes.clone().oneshot(request).map_ok(move |mut response| {
+            drop(handler);
+            if quota.fence().age().is_some() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            response
+        })
     });
     let mut builder = http1::Builder::new();
     // The connection has its own timeout. Without `writev`, hyper would copy each response into a buffer that
     // the quota does not count.
     builder.header_read_timeout(None).max_buf_size(HEAD_BYTES_MAX).writev(true);
-    if let Err(error) = builder.serve_connection(TokioIo::new(&mut connection), service).await {
+    let result = {
+        let mut serving = pin!(builder.serve_connection(TokioIo::new(&mut connection), service));
+        tokio::select! {
+            biased;
+            result = &mut serving => result,
+            Some(()) = fence_begins => {
+                serving.as_mut().graceful_shutdown();
+                serving.await
+            }
+        }
+    };
+    if let Err(error) = result {
         tracing::debug!(%error, "an HTTP connection failed");
     }
     // Closing a socket with unread data resets it, and a client that is still sending a refused request would
@@ -162,5 +186,46 @@ mod tests {
             assert_eq!(client.read_u8().await.is_ok(), is_answered);
             tokio::time::resume();
         }
+    }
+
+    #[tokio::test]
+    async fn fence_closes_each_connection_after_the_response_in_progress() {
+        let quota = Arc::new(NodeQuota::default());
+        let node = quota.clone();
+        let begin_fence = move || async move {
+            node.fence.set(true);
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            "applied"
+        };
+        let routes = axum::Router::new()
+            .route("/", axum::routing::get(async || "."))
+            .route("/fence", axum::routing::get(begin_fence));
+        let socket = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = socket.local_addr().expect("bound");
+        tokio::spawn(serve(socket, None, routes.into(), quota.clone()));
+        let send = async |paths: &[&str]| {
+            let mut client = TcpStream::connect(address).await.expect("connect");
+            for path in paths {
+                let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\n\r\n");
+                client.write_all(request.as_bytes()).await.expect("write");
+            }
+            client
+        };
+        // The limit is below the port's own timeout.
+        let read_until_closed = async |mut client: TcpStream| {
+            let mut text = String::new();
+            let read = tokio::time::timeout(Duration::from_secs(20), client.read_to_string(&mut text)).await;
+            read.expect("the connection is closed").expect("read");
+            text
+        };
+
+        let mut idle = send(&["/"]).await;
+        while idle.read_u8().await.expect("a response") != b'.' {}
+        assert!(read_until_closed(send(&["/fence", "/"]).await).await.ends_with("applied"));
+        assert_eq!(read_until_closed(idle).await, "");
+        assert_eq!(read_until_closed(send(&["/", "/"]).await).await.matches("200 OK").count(), 1);
+
+        quota.fence.set(false);
+        assert_eq!(read_until_closed(send(&["/", "/fence"]).await).await.matches("200 OK").count(), 2);
     }
 }

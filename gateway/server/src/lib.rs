@@ -13,6 +13,7 @@
 mod accept;
 pub mod auth;
 mod coalesce;
+pub mod fence;
 pub mod grpc_server;
 pub mod http_server;
 pub mod metrics;

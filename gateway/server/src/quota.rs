@@ -52,6 +52,7 @@ use tonic::Status;
 
 pub use self::reads::ReadPermit;
 use self::users::ConnectionUser;
+use crate::fence::Fence;
 
 /// The unsent replies of one connection at which its reads wait, or half of the share if that is less.
 const CLIENT_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -190,6 +191,8 @@ pub struct NodeQuota {
     resources: [Resource; ResourceKind::ALL.len()],
     /// The large reads that ran on async worker threads.
     large_reads: LeakyBucket,
+    /// Closes the connections while a cutover fences the cluster.
+    pub fence: Fence,
 }
 
 /// One connection's share of a [`NodeQuota`]. Cheap to clone.
@@ -302,6 +305,7 @@ impl NodeQuota {
             work: Work::ALL.map(|work| work.node_permits_max(reads_max).map(Resource::new)),
             resources: ResourceKind::ALL.map(|kind| resource_of(kind, budget)),
             large_reads: LeakyBucket::default(),
+            fence: Fence::default(),
         }
     }
 
@@ -501,6 +505,11 @@ impl ClientQuota {
     /// Returns the remote address of the connection, if it is a TCP connection.
     pub fn address(&self) -> Option<SocketAddr> {
         self.0.address
+    }
+
+    /// Returns the fence of the connection's node.
+    pub fn fence(&self) -> &Fence {
+        &self.0.node.fence
     }
 
     /// Returns a quota that shares its budgets with no other.

@@ -95,7 +95,7 @@ impl IntoResponse for ApiError {
             headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
         }
         // A new connection lets a load balancer choose another node.
-        if self.code == Reason::ShuttingDown.as_str_name() {
+        if matches!(Reason::from_str_name(self.code), Some(Reason::ShuttingDown | Reason::Fenced)) {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         response

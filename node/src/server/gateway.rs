@@ -20,6 +20,15 @@ pub fn relay(context: &NodeContext) -> Relay {
     }
 }
 
+/// Returns the task that passes the fence of a cutover from the topology to the listeners.
+pub fn close_connections_while_fenced(context: &NodeContext) -> impl Future<Output = ()> + use<> {
+    let quota = context.quota.clone();
+    WatchStream::new(context.topology.watch()).for_each(move |cached| {
+        quota.fence.set(cached.registry.fence.is_some());
+        std::future::ready(())
+    })
+}
+
 /// Creates the node's gateway. It routes by the node's cached topology, which survives a restart, so it
 /// serves keys without a controller.
 pub fn create(context: &NodeContext) -> Gateway {

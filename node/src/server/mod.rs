@@ -127,6 +127,7 @@ impl Servers {
         if context.access.is_enforced() {
             spawner.spawn(self.context.quota.clone().close_revoked(context.access.clone()));
         }
+        spawner.spawn(gateway::close_connections_while_fenced(context));
         if let Some(listener) = redis {
             let stop = context.replicas.shutdown_token().clone();
             spawner.spawn(self.redis.clone().serve(

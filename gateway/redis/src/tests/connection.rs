@@ -1,12 +1,18 @@
-//! Tests of whole connections to a node whose groups never reply.
+//! Tests of whole connections to a node whose groups never reply, or whose cluster is fenced.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_env::Environment;
 use flotilla_server::auth::{Access, Enforcement};
-use flotilla_server::quota::ClientQuota;
+use flotilla_server::quota::{ClientQuota, NodeQuota};
 use flotilla_types::NodeId;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, duplex};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::silent_gateway;
+use super::store::Store;
+use super::{gateway_in, silent_gateway};
 use crate::{NodeInfo, RedisServer};
 
 #[tokio::test(start_paused = true)]
@@ -44,4 +50,51 @@ async fn command_in_transit_does_not_run_behind_a_transient_error() {
         lines.get_mut().write_all(after.as_bytes()).await.unwrap();
         assert_eq!(lines.next_line().await.unwrap(), None, "{before:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn fence_closes_all_connections_after_the_replies_of_started_commands() {
+    let store = Store::default();
+    store.0.lock().latency = Duration::from_millis(100);
+    let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
+    let info = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
+    let server = RedisServer::new(&gateway_in(&env), Access::new(Enforcement::Off), info);
+    let quota = Arc::new(NodeQuota::default());
+    // Returns all that a new connection receives until it is closed.
+    let send = |command: &'static str| {
+        let (mut client, stream) = duplex(4096);
+        tokio::spawn(server.clone().serve_in_memory(stream, quota.connect(), CancellationToken::new()));
+        tokio::spawn(async move {
+            client.write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
+            let mut text = String::new();
+            timeout(Duration::from_secs(60), client.read_to_string(&mut text)).await.expect(command).unwrap();
+            text
+        })
+    };
+
+    let waiting = ["BLPOP list 0", "XREAD BLOCK 0 STREAMS stream $", "SUBSCRIBE news", "PING"].map(send);
+    sleep(Duration::from_secs(1)).await;
+    let write = send("SET a 1");
+    sleep(Duration::from_millis(10)).await;
+    assert!(!write.is_finished() && store.0.lock().rows.is_empty());
+    quota.fence.set(true);
+    assert_eq!(write.await.unwrap(), "+OK\r\n");
+    for (connection, lines) in waiting.into_iter().zip([0, 0, 6, 1]) {
+        assert_eq!(connection.await.unwrap().lines().count(), lines);
+    }
+
+    // While a load balancer may still choose the node, a client's library retries, and does so slowly.
+    let started = Instant::now();
+    assert_eq!(send("PUBLISH news a").await.unwrap(), "");
+    assert_eq!(started.elapsed().as_secs(), 2);
+    sleep(Duration::from_secs(10)).await;
+    assert!(send("PUBLISH news a").await.unwrap().starts_with("-CLUSTERDOWN this cluster is fenced"));
+
+    // A connection that arrives just before a cancellation is served.
+    quota.fence.set(false);
+    quota.fence.set(true);
+    let held = send("PING\r\nQUIT");
+    sleep(Duration::from_secs(1)).await;
+    quota.fence.set(false);
+    assert_eq!(held.await.unwrap(), "+PONG\r\n+OK\r\n");
 }

@@ -73,8 +73,10 @@ impl NodeContext {
                     || machine.latest_restore().is_some_and(|restore| restore.is_open())
             }
         };
-        let is_closed =
-            self.replicas.all().iter().any(|(_, hosted)| is_closed(hosted) && hosted.has_quorum());
+        // A node without replicas has only its caches.
+        let is_closed = self.topology.current().registry.fence.is_some()
+            || self.jobs.current().latest_restore.is_some_and(|restore| restore.is_open())
+            || self.replicas.all().iter().any(|(_, hosted)| is_closed(hosted) && hosted.has_quorum());
         is_closed.then(|| "the cluster is a standby, is being restored, or is fenced by a cutover".to_owned())
     }
 

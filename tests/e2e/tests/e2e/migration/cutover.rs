@@ -19,10 +19,20 @@ async fn until_printed(cluster: &Cluster, arguments: &[&str], text: &str) {
     .await;
 }
 
+/// Waits until a load balancer would drop `node`, which has no replicas.
+async fn until_not_serving(cluster: &Cluster, node: u64) {
+    eventually("the check fails", TIMEOUT, async || {
+        let (_, text) = cluster.http(node, SERVING, "").await;
+        text.contains("is a standby, is being restored, or is fenced").then_some(()).ok_or(text)
+    })
+    .await;
+}
+
 async fn start_standby(url: &str) -> Cluster {
-    let standby = Cluster::builder().nodes(1).controllers(1).shards(SHARDS).start().await;
+    let standby = Cluster::builder().nodes(2).controllers(1).shards(SHARDS).http().start().await;
     standby.join(&standby.client().await, &[(1, &[1])]).await;
     until_printed(&standby, &["restore", url, "--follow"], "is a standby").await;
+    until_not_serving(&standby, 2).await;
     standby
 }
 
