@@ -6,11 +6,10 @@ from contextlib import closing
 from pathlib import Path
 from typing import Self, TypeVar
 
-import grpc
-
 from . import flotilla_pb2 as pb
 from . import op
 from ._arguments import Data, to_addresses, to_bytes, to_ttl_ms
+from ._endpoint import Tls
 from ._lock import Lock
 from ._transaction import Transaction, transact
 from ._transport import Stream, Transport
@@ -24,7 +23,9 @@ TIMEOUT_SECONDS_MAX = 300
 
 
 class Client:
-    """A client of one cluster. Threads may share it, but a forked process must create its own.
+    """A client of one cluster, and of its successor after a cutover.
+
+    Threads may share it, but a forked process must create its own.
 
     Keys and values are `bytes`, or `str` that is encoded as UTF-8. Durations are in seconds. A failed call raises
     `FlotillaError`, and had no effect unless that is an `OutcomeUnknownError`. Retries apply a write at most once,
@@ -46,25 +47,23 @@ class Client:
         `endpoints` are the `host:port` addresses of the nodes to use, as a list or separated by commas.
         `timeout` limits each call with its retries, and one of several nodes gets a third of it.
         `ca_cert` is the path of a PEM file, and turns TLS on. The user is identified by `token`, or by the PEM
-        files `cert` and `key`. Raises `ValueError` for invalid arguments and `OSError` for an unreadable file.
+        files `cert` and `key`. The client reads the files again whenever it retries a call. Raises `ValueError`
+        for invalid arguments and `OSError` for an unreadable file.
         """
         if not 0 < timeout <= TIMEOUT_SECONDS_MAX:
             raise ValueError(f"the timeout is {timeout}: it must be positive and at most {TIMEOUT_SECONDS_MAX} s")
         if bool(cert) != bool(key):
             raise ValueError("a client certificate needs its private key: pass both cert and key")
-        credentials = None
+        tls = None
         if ca_cert:
-            files = [Path(path).read_bytes() if path else None for path in (ca_cert, key, cert)]
-            credentials = grpc.ssl_channel_credentials(*files)
             if token:
                 token = token.strip()
                 if not (token.isascii() and token.isprintable()):
                     raise ValueError("the token is not one line of ASCII: pass what `flotilla user add` printed")
-                bearer = grpc.access_token_call_credentials(token)
-                credentials = grpc.composite_channel_credentials(credentials, bearer)
+            tls = Tls(ca_cert, key, cert, token)
         elif cert or token:
             raise ValueError("a token or a client certificate needs TLS: also pass ca_cert")
-        self._transport = Transport(to_addresses(endpoints), timeout, credentials)
+        self._transport = Transport(to_addresses(endpoints), timeout, tls)
 
     @classmethod
     def from_env(cls, *, timeout: float = 10) -> Self:
@@ -218,7 +217,8 @@ class Client:
 
         `ttl` is from 1 second to 1 day. Raises `LockHeldError` if another holder keeps the lock for `wait`. With
         `None` it waits without a limit, also through an outage once it has found the lock held. If a node fails
-        during the call, the key may stay locked without a holder for one `ttl`.
+        during the call, the key may stay locked without a holder for one `ttl`. Keep the result: a lock that is
+        garbage collected is released.
         """
         return Lock(self._transport, to_bytes(key), ttl, wait)
 

@@ -1,5 +1,6 @@
 """Locks that renew themselves."""
 
+import copy
 import logging
 import math
 import os
@@ -7,6 +8,7 @@ import socket
 import threading
 import time
 import uuid
+import weakref
 from contextlib import suppress
 from typing import Self
 
@@ -26,6 +28,8 @@ LOST_AFTER = 3 / 4
 
 class Lock:
     """An acquired lock, from `Client.lock`. A thread renews it until `release` or the end of a `with` block.
+
+    If the program drops the object instead, that thread releases the lock within a quarter of the TTL.
 
     `token` is the fencing token, which is the version of `key`. The event `lost` is set once a renewal finds
     the key changed, or none has succeeded for three quarters of the TTL. A stalled process notices that too
@@ -56,7 +60,9 @@ class Lock:
                 raise
             if time.monotonic() >= deadline:
                 raise FlotillaError("UNAVAILABLE", f"the lock {key!r} ended before its first renewal: raise its TTL")
-        threading.Thread(target=self._keep_renewing, name="flotilla-lock", daemon=True).start()
+        # The thread works on a copy with the same events, so that it does not keep this object alive.
+        renew = copy.copy(self)._keep_renewing
+        threading.Thread(target=renew, args=[weakref.ref(self)], name="flotilla-lock", daemon=True).start()
 
     def release(self) -> None:
         """Releases the lock. Further calls do nothing.
@@ -104,10 +110,15 @@ class Lock:
         self._renewed_at = sent_at
         return found
 
-    def _keep_renewing(self) -> None:
+    def _keep_renewing(self, original: "weakref.ref[Lock]") -> None:
         try:
             while not self._released.wait(self._renewed_at + self._ttl * RENEW_AFTER - time.monotonic()):
-                if not self._renew():
+                if original() is None:
+                    logging.getLogger("flotilla").warning("releasing the lock %r, whose object was dropped", self.key)
+                    self.lost.set()
+                    with suppress(FlotillaError):
+                        self.release()
+                elif not self._renew():
                     break
         except FlotillaError as error:
             logging.getLogger("flotilla").warning("cannot renew the lock %r: %s", self.key, error)

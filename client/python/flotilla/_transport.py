@@ -1,17 +1,22 @@
-"""Failover and retries. Every node serves every key, so the client keeps to one node until a call fails."""
+"""Failover and retries. Every node serves every key, so the client keeps to one node until a call fails.
+
+A cutover is one more failover: the fenced cluster names its successor, whose addresses join the endpoints.
+"""
 
 import math
 import random
+import re
 import threading
 import time
 import uuid
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Generic, Protocol, TypeVar, cast
 
 import grpc
 
+from ._endpoint import Endpoint, Tls
 from ._errors import CompactedError, FlotillaError, LockHeldError, OutcomeUnknownError
-from .flotilla_pb2_grpc import KvStub
 
 R = TypeVar("R")
 
@@ -20,10 +25,13 @@ PING_INTERVAL_MS = 5000
 RECONNECT_DELAY_MS_MAX = 1000
 BACKOFF_SECONDS_MIN = 0.01
 BACKOFF_SECONDS_MAX = 0.5
+# How often a call looks for an endpoint that has passed its health check.
+PROBE_POLL_SECONDS = 0.02
 # One node gets this part of a call's time, so that a node that hangs leaves time for others.
 ATTEMPT_SHARE = 1 / 3
 
-TRANSIENT_REASONS = {"NOT_INITIALIZED", "OVERLOADED", "READ_ONLY", "SHUTTING_DOWN", "UNAVAILABLE"}
+TRANSIENT_REASONS = {"FENCED", "NOT_INITIALIZED", "OVERLOADED", "READ_ONLY", "SHUTTING_DOWN", "UNAVAILABLE"}
+DENIAL_REASONS = {"PERMISSION_DENIED", "UNAUTHENTICATED"}
 # These status codes precede any effect, even if they come without a reason.
 REFUSAL_REASONS = {
     grpc.StatusCode.INVALID_ARGUMENT: "INVALID_ARGUMENT",
@@ -34,6 +42,12 @@ REFUSAL_REASONS = {
 ERROR_TYPES = {"COMPACTED": CompactedError, "LOCK_HELD": LockHeldError}
 # Only its text tells that gRPC has not sent a request. If the text changes, more outcomes count as unknown.
 NOT_SENT_MESSAGES = ("failed to connect to all addresses", "errors resolving", "DNS resolution failed")
+# The same holds for a failed handshake. If its text changes, the error lacks the advice.
+TLS_FAILURE = re.compile(r"\b(Ssl|Tls|TLS|SSL_ERROR_SSL|certificate|Peer name|Hostname Verification)\b")
+UNTRUSTED_MESSAGE = (
+    "a cutover has replaced the cluster, and TLS with its successor fails: add the successor's CA certificate to the "
+    "file ca_cert, and use a token or a client certificate that the successor accepts; both clusters must use TLS"
+)
 
 
 class KeyedRequest(Protocol):
@@ -48,21 +62,25 @@ def backoff() -> Iterator[float]:
         delay = min(2 * delay, BACKOFF_SECONDS_MAX)
 
 
-def reason_of(error: grpc.RpcError) -> str:
+def trailer(error: grpc.RpcError, name: str) -> str:
     trailers: Any = error.trailing_metadata() or ()
-    if reason := dict(trailers).get("flotilla-reason"):
-        return str(reason)
+    return str(dict(trailers).get(name, ""))
+
+
+def reason_of(error: grpc.RpcError) -> str:
+    if reason := trailer(error, "flotilla-reason"):
+        return reason
     if error.code() == grpc.StatusCode.UNAVAILABLE and (error.details() or "").startswith(NOT_SENT_MESSAGES):
         return "UNAVAILABLE"
     return REFUSAL_REASONS.get(error.code(), "OUTCOME_UNKNOWN")
 
 
 class Transport:
-    """The channels to all endpoints. Each connects when it is first used."""
+    """The endpoints of a client, and the one that it uses."""
 
-    def __init__(self, endpoints: Sequence[str], timeout: float, credentials: grpc.ChannelCredentials | None) -> None:
+    def __init__(self, addresses: Sequence[str], timeout: float, tls: Tls | None) -> None:
         attempt_ms = math.ceil(timeout * ATTEMPT_SHARE * 1000)
-        options = [
+        self.options = [
             ("grpc.max_receive_message_length", RESPONSE_BYTES_MAX),
             ("grpc.enable_http_proxy", 0),
             # Despite its name, this option is the time limit for connecting.
@@ -74,22 +92,48 @@ class Transport:
             ("grpc.http2.ping_timeout_ms", max(attempt_ms, PING_INTERVAL_MS)),
             ("grpc.http2.max_pings_without_data", 0),
         ]
-        self.endpoints = endpoints
+        self.tls = tls
         self.timeout = timeout
-        self.channels = [
-            grpc.secure_channel(endpoint, credentials, options)
-            if credentials
-            else grpc.insecure_channel(endpoint, options)
-            for endpoint in endpoints
-        ]
-        self.stubs = [KvStub(channel) for channel in self.channels]
-        self.current = random.randrange(len(endpoints))
+        self.endpoints = [Endpoint(address, tls, self.options) for address in addresses]
+        self.current = random.choice(self.endpoints)
         self.is_closed = False
+        self.mutex = threading.Lock()
 
     def close(self) -> None:
-        self.is_closed = True
-        for channel in self.channels:
-            channel.close()
+        with self.mutex:
+            self.is_closed = True
+        for endpoint in self.endpoints:
+            for channel in endpoint.channels:
+                channel.close()
+
+    def follow(self, fenced: Endpoint, successor: Sequence[str]) -> None:
+        """Adds the addresses that `fenced` has named. The old ones remain, because one may be a load balancer."""
+        with self.mutex:
+            known = {endpoint.address for endpoint in self.endpoints}
+            added = [address for address in successor if address not in known and not self.is_closed]
+            for endpoint in self.endpoints if added else [fenced]:
+                endpoint.needs_probe = endpoint.is_replaced = endpoint.is_in_cutover = True
+            for address in random.sample(added, len(added)):
+                endpoint = Endpoint(address, self.tls, self.options)
+                endpoint.needs_probe = endpoint.is_in_cutover = True
+                self.endpoints.append(endpoint)
+
+    def fail_over(self, failed: Endpoint) -> Endpoint | None:
+        """Makes the next usable endpoint the current one and returns it, if there is one."""
+        with self.mutex:
+            if self.is_closed:
+                return failed
+            # A file may be missing while it is being replaced.
+            with suppress(OSError):
+                if self.tls and self.tls.reload():
+                    for endpoint in self.endpoints:
+                        endpoint.connect(self.tls)
+            start = self.endpoints.index(failed) + 1
+            usable = [endpoint for endpoint in self.endpoints[start:] + self.endpoints[:start] if endpoint.is_usable()]
+            if not usable:
+                return None
+            self.current = usable[0]
+            return self.current
 
     def call(
         self, method: str, request: object, _response: type[R], *, is_write: bool = False, timeout: float | None = None
@@ -97,11 +141,11 @@ class Transport:
         """Repeats a request that is safe to repeat until it succeeds, or until `timeout` seconds have passed."""
         timeout = self.timeout if timeout is None else timeout
         deadline = time.monotonic() + timeout
-        attempt_timeout = timeout * ATTEMPT_SHARE if len(self.stubs) > 1 else timeout
+        attempt_timeout = timeout * ATTEMPT_SHARE if len(self.endpoints) > 1 else timeout
         attempts = Attempts(self, deadline=deadline, is_write=is_write)
         while True:
             try:
-                return cast(R, attempts.send(method, request, min(attempt_timeout, deadline - time.monotonic())))
+                return cast(R, attempts.call(method, request, min(attempt_timeout, deadline - time.monotonic())))
             except grpc.RpcError as error:
                 attempts.back_off_or_raise(error)
 
@@ -125,7 +169,7 @@ class Transport:
         attempts = Attempts(self, is_write=is_write)
         while True:
             try:
-                return cast(R, attempts.send(method, request, None))
+                return cast(R, attempts.call(method, request, None))
             except grpc.RpcError as error:
                 attempts.back_off_or_raise(error, may_repeat_write=False)
 
@@ -138,38 +182,72 @@ class Attempts:
         self.deadline = deadline
         self.is_write = is_write
         self.may_be_applied = False
-        self.node = transport.current
-        self.failures: dict[int, str] = {}
+        self.endpoint = transport.current
+        self.failures: dict[str, str] = {}
         self.delays = backoff()
 
     def send(self, method: str, request: object, timeout: float | None) -> Any:
         try:
-            return getattr(self.transport.stubs[self.node], method)(request, timeout=timeout)
+            return getattr(self.endpoint.stub, method)(request, timeout=timeout)
         except ValueError:
             if not self.transport.is_closed:
                 raise
             raise self.error("UNAVAILABLE", "the client is closed: create a new one") from None
 
+    def call(self, method: str, request: object, timeout: float | None) -> Any:
+        response = self.send(method, request, timeout)
+        self.endpoint.is_in_cutover = False
+        return response
+
     def back_off_or_raise(self, error: grpc.RpcError, *, may_repeat_write: bool = True) -> None:
-        """Chooses the next node and waits, or raises the call's `FlotillaError`."""
-        reason = reason_of(error)
-        message = f"{self.transport.endpoints[self.node]}: {error.details() or error.code().name}"
-        if reason == "OUTCOME_UNKNOWN":
-            self.may_be_applied = self.is_write
-            reason = "UNAVAILABLE"
-        if reason not in TRANSIENT_REASONS:
-            raise self.error(reason, message) from None
-        # The last node may only refuse connections, while another one has named the cause of the outage.
-        self.failures[self.node] = message
-        self.node = (self.node + 1) % len(self.transport.stubs)
-        self.transport.current = self.node
+        """Chooses the next endpoint and waits, or raises the call's `FlotillaError`."""
+        reason = self.record(error)
         if self.deadline is None:
             self.deadline = time.monotonic() + self.transport.timeout
         delay = next(self.delays)
-        # An attempt that had almost no time would only replace a useful error with an unknown outcome.
-        if time.monotonic() + 2 * delay >= self.deadline or (self.may_be_applied and not may_repeat_write):
-            raise self.error(reason, "; ".join(self.failures.values())) from None
-        time.sleep(delay)
+        while True:
+            usable = self.transport.fail_over(self.endpoint)
+            if usable is None:
+                delay = PROBE_POLL_SECONDS
+            self.failures |= {it.address: it.failure for it in self.transport.endpoints if it.needs_probe}
+            if self.is_untrusted() or reason in DENIAL_REASONS:
+                # Only an operator can cure this, so a watch must not wait for ever.
+                self.deadline = min(self.deadline, time.monotonic() + self.transport.timeout)
+            # An attempt that had almost no time would only replace a useful error with an unknown outcome.
+            if time.monotonic() + 2 * delay >= self.deadline or (self.may_be_applied and not may_repeat_write):
+                # The last node may only refuse connections, while another one has named the cause of the outage.
+                message = "; ".join(f"{address}: {failure}" for address, failure in self.failures.items())
+                if self.is_untrusted():
+                    raise self.error("UNAUTHENTICATED", f"{UNTRUSTED_MESSAGE} ({message})") from None
+                raise self.error(reason, message) from None
+            time.sleep(delay)
+            if usable:
+                self.endpoint = usable
+                return
+
+    def record(self, error: grpc.RpcError) -> str:
+        """Returns the reason of a failure that another attempt may cure, and raises any other."""
+        endpoint = self.endpoint
+        reason = reason_of(error)
+        failure = error.details() or error.code().name
+        if reason == "OUTCOME_UNKNOWN":
+            self.may_be_applied = self.is_write
+            reason = "UNAVAILABLE"
+        if reason == "FENCED":
+            endpoint.is_in_cutover = True
+            endpoint.failure = failure
+            if successor := trailer(error, "flotilla-successor"):
+                self.transport.follow(endpoint, successor.split(","))
+        # A standby admits the old cluster's users only once it has opened.
+        if reason not in TRANSIENT_REASONS and not (reason in DENIAL_REASONS and endpoint.is_in_cutover):
+            raise self.error(reason, f"{endpoint.address}: {failure}") from None
+        self.failures[endpoint.address] = failure
+        return reason
+
+    def is_untrusted(self) -> bool:
+        """Returns whether TLS has failed somewhere, and no call has succeeded since a cutover."""
+        is_in_cutover = all(endpoint.is_in_cutover for endpoint in self.transport.endpoints)
+        return is_in_cutover and any(map(TLS_FAILURE.search, self.failures.values()))
 
     def error(self, reason: str, message: str) -> FlotillaError:
         # The caller must hear of another holder. If a delayed attempt takes the lock later, it expires.
@@ -202,7 +280,9 @@ class Stream(Generic[R]):
                 if self.call is None:
                     self.call = self.attempts.send(self.method, self.request, None)
             try:
-                return cast(R | None, next(self.call, None))
+                response = next(self.call, None)
+                self.attempts.endpoint.is_in_cutover = False
+                return cast(R | None, response)
             except grpc.RpcError as error:
                 with self.mutex:
                     self.call = None

@@ -15,7 +15,8 @@ class Watch:
     5 seconds. To process each change exactly once, store the cursor atomically with the effects of the events.
 
     While the cluster is unavailable, the iterator waits for it without a time limit. It raises `CompactedError`
-    if changes were discarded meanwhile, and `FlotillaError` if access is revoked or the client is closed.
+    if changes were discarded meanwhile or a cutover has replaced the cluster, unless it has a list. It raises
+    `FlotillaError` if access is revoked or the client is closed.
     """
 
     def __init__(self, transport: Transport, request: pb.WatchRequest) -> None:

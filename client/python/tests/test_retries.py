@@ -1,9 +1,15 @@
 """Failures at exact moments, which a scripted server injects."""
 
+import asyncio
+import gc
 import pickle
+import subprocess
+import tempfile
 import threading
+import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import grpc
 
@@ -13,14 +19,19 @@ from flotilla.flotilla_pb2_grpc import add_KvServicer_to_server
 
 BROKEN = "a failure without a reason, like that of a connection"
 HANG = "no response"
+SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"
 
 
 class Script:
-    """Answers each call with the next step: a response, the reason of an error, or a list of those for a stream."""
+    """Answers each call with the next step: a response, the reason of an error, or a list of those for a stream.
+
+    A reason may be followed by the successor's addresses. A function is called, and returns the step.
+    """
 
     def __init__(self, steps):
         self.steps = iter(steps)
         self.requests = []
+        self.health = NOT_SERVING
 
     def __getattr__(self, _method):
         def handle(request, context):
@@ -30,6 +41,8 @@ class Script:
         return handle
 
     def play(self, step, context):
+        if callable(step):
+            step = step()
         if isinstance(step, list):
             return (self.play(item, context) for item in step)
         if not isinstance(step, str):
@@ -39,7 +52,7 @@ class Script:
             if context.add_callback(ended.set):
                 ended.wait()
         elif step != BROKEN:
-            context.set_trailing_metadata([("flotilla-reason", step)])
+            context.set_trailing_metadata(tuple(zip(["flotilla-reason", "flotilla-successor"], step.split())))
         context.abort(grpc.StatusCode.UNAVAILABLE, step)
 
 
@@ -47,17 +60,72 @@ def page(*keys):
     return pb.ScanResponse(entries=[pb.Entry(key=key) for key in keys], more=True)
 
 
-class Retries(unittest.TestCase):
-    def connect(self, *steps, timeout=60):
+class Scripted(unittest.TestCase):
+    def serve(self, *steps, tls=None):
         script = Script(steps)
-        self.requests = script.requests
         server = grpc.server(ThreadPoolExecutor(4))
         add_KvServicer_to_server(script, server)
-        port = server.add_insecure_port("127.0.0.1:0")
+        check = grpc.unary_unary_rpc_method_handler(lambda *_: script.health)
+        health = grpc.method_handlers_generic_handler("grpc.health.v1.Health", {"Check": check})
+        server.add_generic_rpc_handlers([health])
+        port = server.add_secure_port("127.0.0.1:0", tls) if tls else server.add_insecure_port("127.0.0.1:0")
+        script.address = f"127.0.0.1:{port}"
         server.start()
         self.addCleanup(server.stop, None)
-        return self.enterContext(flotilla.Client(f"127.0.0.1:{port},{port}", timeout=timeout))
+        return script
 
+    def connect(self, *steps, timeout=60):
+        self.server = self.serve(*steps)
+        self.requests = self.server.requests
+        return self.enterContext(flotilla.Client([self.server.address] * 2, timeout=timeout))
+
+
+class Cutover(Scripted):
+    def create_certificate(self):
+        """Returns the path of a self-signed certificate, and the credentials of its server."""
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out crt"
+        names = ["-subj", f"/CN={directory.name}", "-addext", "subjectAltName=IP:127.0.0.1"]
+        subprocess.run(command.split() + names, cwd=directory, check=True, capture_output=True)
+        pair = [(directory / name).read_bytes() for name in ("key", "crt")]
+        return directory / "crt", grpc.ssl_server_credentials([pair])
+
+    def test_write_waits_for_the_successor_and_keeps_its_idempotency_key(self):
+        new = self.serve("UNAUTHENTICATED", pb.PutResponse(version=7), "PERMISSION_DENIED")
+        client = self.connect(BROKEN, "FENCED", f"FENCED 127.0.0.1:1,{new.address}")
+        self.assertEqual(client.put("k", "v"), 7)
+        self.assertEqual(len({request.idempotency_key for request in self.requests + new.requests}), 1)
+        self.assertRaisesRegex(flotilla.FlotillaError, "^PERMISSION_DENIED", client.get, "k")
+        self.assertEqual((len(self.requests), len(new.requests)), (3, 3))
+
+    def test_load_balancer_is_used_again_once_it_serves(self):
+        client = self.connect("FENCED 127.0.0.1:1", pb.PutResponse(version=7))
+        threading.Timer(0.5, setattr, [self.server, "health", SERVING]).start()
+        self.assertEqual(client.put("k", "v"), 7)
+        self.assertEqual(self.server.health, SERVING)
+
+    def test_watch_resumes_at_the_successor(self):
+        new = self.serve([pb.WatchResponse(cursor="new")])
+        watch = self.connect([pb.WatchResponse(cursor="old"), "FENCED"], f"FENCED {new.address}").watch(list=True)
+        self.assertEqual(next(watch).cursor, "new")
+        self.assertEqual([(request.cursor, request.list) for request in new.requests], [("old", True)])
+
+    def test_successor_gets_no_call_until_its_ca_is_installed(self):
+        (ca_cert, old_tls), (new_ca_cert, new_tls) = self.create_certificate(), self.create_certificate()
+        new, plaintext = self.serve(pb.PutResponse(version=7), tls=new_tls), self.serve()
+        fenced = f"FENCED {plaintext.address},{new.address}"
+        old = self.serve([pb.WatchResponse(), fenced], *[fenced] * 100, tls=old_tls)
+        client = self.enterContext(flotilla.Client(old.address, ca_cert=ca_cert, token="secret", timeout=3))
+        advice = "^UNAUTHENTICATED: .* add the successor's CA"
+        self.assertRaisesRegex(flotilla.FlotillaError, advice, next, client.watch())
+        self.assertRaisesRegex(flotilla.FlotillaError, advice, client.lock, "k")
+        self.assertEqual(new.requests, [])
+        ca_cert.write_bytes(ca_cert.read_bytes() + new_ca_cert.read_bytes())
+        self.assertEqual(client.put("k", "v"), 7)
+        self.assertEqual(plaintext.requests, [])
+
+
+class Retries(Scripted):
     def test_attempts_share_an_idempotency_key_and_writes_do_not(self):
         client = self.connect(BROKEN, HANG, "READ_ONLY", pb.PutResponse(version=7), pb.PutResponse(), timeout=10)
         self.assertEqual(client.put("k", "v"), 7)
@@ -67,13 +135,13 @@ class Retries(unittest.TestCase):
         self.assertNotIn(second, first)
 
     def test_refusal_does_not_hide_an_earlier_unknown_outcome(self):
-        client = self.connect(BROKEN, "DISK_FULL", "UNAVAILABLE", "DISK_FULL", BROKEN, "FENCED")
+        client = self.connect(BROKEN, "DISK_FULL", "UNAVAILABLE", "DISK_FULL", BROKEN, "INTERNAL")
         with self.assertRaises(flotilla.OutcomeUnknownError) as raised:
             client.increment("k")
         copy = pickle.loads(pickle.dumps(raised.exception))
         self.assertEqual(copy.idempotency_key, self.requests[0].idempotency_key)
         self.assertRaisesRegex(flotilla.FlotillaError, "^DISK_FULL", client.increment, "k")
-        self.assertRaisesRegex(flotilla.FlotillaError, "^FENCED", client.get, "k")
+        self.assertRaisesRegex(flotilla.FlotillaError, "^INTERNAL", client.get, "k")
 
     def test_write_that_was_never_sent_had_no_effect(self):
         with flotilla.Client("127.0.0.1:1", timeout=0.2) as client:
@@ -81,7 +149,7 @@ class Retries(unittest.TestCase):
         self.assertRaisesRegex(flotilla.FlotillaError, "^UNAVAILABLE: the client is closed", client.put, "k", "v")
 
     def test_error_names_the_last_failure_of_each_node(self):
-        address = self.connect(*["OVERLOADED"] * 100)._transport.endpoints[0]
+        address = self.serve(*["OVERLOADED"] * 100).address
         with flotilla.Client([address, "127.0.0.1:1"], timeout=3) as client:
             with self.assertRaises(flotilla.FlotillaError) as raised:
                 client.get("k")
@@ -122,15 +190,36 @@ class Retries(unittest.TestCase):
         self.assertEqual(len({request.holder for request in self.requests[:3]}), 1)
         self.assertEqual({request.expected_version for request in self.requests[5:]}, {5})
 
+    def test_lock_that_arrives_after_its_caller_has_given_up_is_released(self):
+        gave_up = threading.Event()
+        grant = lambda: gave_up.wait() and pb.LockResponse(token=4)
+        client = self.connect(BROKEN, "LOCK_HELD", grant, *[pb.KeepAliveResponse(found=True)] * 100)
+
+        async def give_up():
+            with self.assertRaises(TimeoutError):
+                await asyncio.wait_for(asyncio.to_thread(client.lock, "k", ttl=4), 0.1)
+            gave_up.set()
+
+        # An idle program may never collect reference cycles.
+        gc.disable()
+        self.addCleanup(gc.enable)
+        with self.assertLogs("flotilla"):
+            asyncio.run(give_up())
+            deadline = time.monotonic() + 30
+            while not isinstance(self.requests[-1], pb.CompareAndSetRequest):
+                self.assertLess(time.monotonic(), deadline, "the lock is still renewed")
+                time.sleep(0.05)
+        self.assertEqual((self.requests[-1].expected_version, self.requests[-1].delete), (4, True))
+
     def test_lock_is_reported_as_held_after_a_failover(self):
         self.assertRaises(flotilla.LockHeldError, self.connect(BROKEN, "LOCK_HELD").lock, "k", wait=0)
 
     def test_wait_outlasts_an_unknown_outcome_only_after_it_has_found_the_lock_held(self):
         # The refusal ends the attempts of one call without a timeout.
         unknown = [BROKEN, "DISK_FULL"]
-        self.assertRaises(flotilla.OutcomeUnknownError, self.connect(*unknown, "FENCED").lock, "k")
-        client = self.connect("LOCK_HELD", *unknown, "FENCED")
-        self.assertRaisesRegex(flotilla.FlotillaError, "^FENCED", client.lock, "k")
+        self.assertRaises(flotilla.OutcomeUnknownError, self.connect(*unknown, "INTERNAL").lock, "k")
+        client = self.connect("LOCK_HELD", *unknown, "INTERNAL")
+        self.assertRaisesRegex(flotilla.FlotillaError, "^INTERNAL", client.lock, "k")
 
     def test_invalid_arguments_send_nothing(self):
         client = self.connect()
