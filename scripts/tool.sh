@@ -32,6 +32,7 @@ declare -rA RECIPES=(
     [docker-compose]="from_conda_forge docker-compose==5.5.1"
     [etcd]="install_etcd"
     [grpcurl]="from_conda_forge grpcurl==1.9.3"
+    [haproxy]="install_haproxy liblua5.3-0 libopentracing-c-wrapper0 libopentracing1"
     [helm]="from_conda_forge kubernetes-helm==4.2.0"
     [k6]="from_conda_forge k6==1.2.3"
     [kvrocks]="from_conda_forge kvrocks==2.14.0"
@@ -96,6 +97,14 @@ install_etcd() (
 
 # Debian 12 has promtool in the package prometheus, and later releases have a package for it.
 install_promtool() { from_debian prometheus && { [ -x "$DIR/bin/promtool" ] || from_debian promtool; }; }
+
+# install_haproxy LIBRARY...: the libraries are those that a minimal Debian 12 lacks.
+install_haproxy() {
+    from_debian haproxy "$@" && mkdir -p "$DIR/usr/bin" &&
+        printf '#!/usr/bin/env bash\nLD_LIBRARY_PATH=%q exec %q "$@"\n' "$DIR/usr/lib/$(uname -m)-linux-gnu" \
+            "$DIR/usr/sbin/haproxy" >"$DIR/bin/haproxy" &&
+        chmod +x "$DIR/bin/haproxy" && "$DIR/bin/haproxy" -v
+}
 
 # install_node RUNTIME LIBRARY...: Node.js looks for libraries in lib/node under its own prefix.
 install_node() {

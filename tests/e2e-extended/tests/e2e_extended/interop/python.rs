@@ -13,7 +13,7 @@ use tokio::process::Command;
 const PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../client/python");
 
 /// Returns a command that runs in `site`, and imports the packages that are installed there.
-fn python(site: &Path) -> Command {
+pub(super) fn python(site: &Path) -> Command {
     let mut command = Command::from(binary::command_with_pdeathsig(&tools::pinned("python")));
     for name in binary::env_vars_to_remove() {
         command.env_remove(name);
@@ -29,7 +29,7 @@ async fn run(command: &mut Command) {
 }
 
 /// Installs the package from a source distribution, which must have the version of the workspace.
-async fn install(site: &Path) {
+pub(super) async fn install(site: &Path) {
     run(python(site).args(["-m", "hatchling", "build", "-t", "sdist", "-d"]).arg(site).current_dir(PACKAGE))
         .await;
     let sdist = concat!("flotilla_client-", env!("CARGO_PKG_VERSION"), ".tar.gz");

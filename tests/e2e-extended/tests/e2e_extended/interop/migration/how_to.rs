@@ -45,6 +45,11 @@ impl HowTo {
         Self { commands, started: Cell::new(0), variables, dir, timeout }
     }
 
+    /// Returns the directory in which the commands run.
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
     pub fn set(&mut self, name: &'static str, value: String) {
         self.variables.push((name, value));
     }

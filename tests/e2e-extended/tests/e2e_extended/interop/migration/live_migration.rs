@@ -1,5 +1,6 @@
-//! Follows `wiki/Move-a-cluster.md` from 64 to 256 shards while bank transfers run. The controllers' leaders,
-//! which also host every group, are killed in each step.
+//! Follows `wiki/Move-a-cluster.md` from 64 to 256 shards and to another CA, while bank transfers and the
+//! [other applications](super::applications) run. None of them is restarted or given a new address. The
+//! controllers' leaders, which also host every group, are killed in each step.
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
@@ -7,18 +8,19 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_client::{Client, ErrorKind, Ops};
+use flotilla_client::access::{Grant, Permission};
+use flotilla_client::{Client, ClientOptions, Environment, Ops, Tls};
 use flotilla_e2e::cluster::limiter::Weight;
-use flotilla_e2e::cluster::{Cluster, eventually};
+use flotilla_e2e::cluster::{Cluster, eventually, secure};
 use flotilla_e2e::datasets::Rows;
 use flotilla_e2e::migration_fixture::{THREE_GROUPS, TIMEOUT, TestStore, row};
-use flotilla_e2e::raw_requests::{append, now_ms, write_id};
+use flotilla_e2e::raw_requests::{append, get, now_ms, write_id};
 use flotilla_e2e::rows::{assert_get_all, assert_scan, put_all};
 use flotilla_proto::kv_v1::Code;
 use futures::future::join_all;
-use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
+use super::applications::Applications;
 use super::how_to::HowTo;
 
 const PAGE: &str = include_str!("../../../../../../wiki/Move-a-cluster.md");
@@ -40,15 +42,13 @@ async fn two_gigabytes_move_without_a_lost_or_doubled_transfer() {
     Box::pin(migrate(2000, 20 * TIMEOUT)).await;
 }
 
-/// Writers that repeat each transfer until it is acknowledged, and change clusters when they are fenced.
+/// Writers that share one Rust client, and must not see any error.
 struct Bank {
-    old: Client,
-    new: OnceCell<Client>,
+    client: Client,
     /// The values that the acknowledged transfers add up to.
     expected: RefCell<BTreeMap<String, i64>>,
     /// The number of acknowledged transfers of each writer.
     transfers: [Cell<u64>; WRITERS],
-    was_fenced: Cell<bool>,
     stop: Cell<bool>,
 }
 
@@ -61,37 +61,27 @@ fn increments(writer: usize, number: u64) -> [(String, i64); 3] {
     [(account(from), -amount), (account(to), amount), (format!("bank/transfer/{writer}/{number}"), 1)]
 }
 
-/// Repeats a transfer until it is acknowledged. Returns false if the cluster is fenced.
-async fn transfer(client: &Client, writer: usize, number: u64) -> bool {
-    let client = client.with_idempotency_key(format!("{writer}/{number}"));
-    loop {
-        sleep(PAUSE).await;
-        let increments = increments(writer, number).into_iter();
-        match client.txn(increments.fold(Ops::new(), |ops, (key, delta)| ops.increment(key, delta))).await {
-            Ok(_) => return true,
-            Err(error) if error.kind() == ErrorKind::Refused(Code::Fenced) => return false,
-            Err(error) => println!("transfer {number} of writer {writer}: {error}"),
-        }
-    }
-}
-
 impl Bank {
+    async fn transfer(&self, writer: usize, number: u64) {
+        let increments = increments(writer, number).into_iter();
+        let ops = increments.fold(Ops::new(), |ops, (key, delta)| ops.increment(key, delta));
+        // Odd writers rely on the client's own session.
+        let client = match writer % 2 {
+            0 => self.client.with_idempotency_key(format!("{writer}/{number}")),
+            _ => self.client.clone(),
+        };
+        client.txn(ops).await.unwrap();
+    }
+
     async fn write(&self, writer: usize) {
-        let mut client = &self.old;
         while !self.stop.get() {
+            sleep(PAUSE).await;
             let number = self.transfers[writer].get();
-            if transfer(client, writer, number).await {
-                for (key, delta) in increments(writer, number) {
-                    *self.expected.borrow_mut().entry(key).or_default() += delta;
-                }
-                self.transfers[writer].set(number + 1);
-            } else {
-                self.was_fenced.set(true);
-                client = self.new.get().unwrap();
-                // Act as if the last acknowledgement had been lost. Odd writers do not, because the repeat
-                // would also make up for a transfer that did not arrive.
-                assert!(writer % 2 == 1 || transfer(client, writer, number - 1).await);
+            self.transfer(writer, number).await;
+            for (key, delta) in increments(writer, number) {
+                *self.expected.borrow_mut().entry(key).or_default() += delta;
             }
+            self.transfers[writer].set(number + 1);
         }
     }
 
@@ -111,17 +101,20 @@ fn megabyte(index: u64) -> Rows {
     numbers.map(|first| (row(first).0.into(), value(first).into())).collect()
 }
 
+async fn crash(cluster: &Cluster, node: u64) {
+    cluster.kill9(&[node]);
+    cluster.wait_leader_other_than(0, node).await;
+    cluster.restart(&[node]);
+}
+
 async fn crash_controller_leader(cluster: &Cluster) {
-    let leader = cluster.wait_leader(0).await;
-    cluster.kill9(&[leader]);
-    cluster.wait_leader_other_than(0, leader).await;
-    cluster.restart(&[leader]);
+    crash(cluster, cluster.wait_leader(0).await).await;
 }
 
 async fn migrate(megabytes: u64, timeout: Duration) {
     let store = TestStore::seaweed();
     let mut page = HowTo::new(PAGE, &store, timeout);
-    let builder = page.cluster().secure();
+    let builder = page.cluster().secure().http().redis();
     let old = builder.clone().shards(64).weight(Weight::Heavy).start().await;
     let client = old.client().await;
     old.join(&client, THREE_GROUPS).await;
@@ -131,17 +124,20 @@ async fn migrate(megabytes: u64, timeout: Duration) {
     let new = builder.shards(256).start_uninitialised().await;
     page.set("NEW", new.endpoints().join(","));
     page.set("CERTS", new.certs_dir().display().to_string());
+    let ca_cert = page.dir().join("ca.crt");
+    std::fs::copy(old.certs_dir().join("ca.crt"), &ca_cert).unwrap();
+    let grants = [Permission::Read, Permission::Write].map(|permission| Grant::new(permission, ""));
+    let token = secure::add_user(&client, "application", grants.into()).await;
+    let options = ClientOptions::new(old.endpoints()).timeout(TIMEOUT).token(token.parse().unwrap());
+    let options = options.tls(Tls::client(&ca_cert, None).unwrap());
     let bank = Bank {
-        // The client of an `Admin` does not follow the cutover.
-        old: client.admin().client().clone(),
-        new: OnceCell::new(),
+        client: Client::connect_with(options, &Environment::real()).await.unwrap(),
         expected: RefCell::default(),
         transfers: Default::default(),
-        was_fenced: Cell::new(false),
         stop: Cell::new(false),
     };
     let writers = join_all((0..WRITERS).map(|writer| bank.write(writer)));
-    tokio::join!(Box::pin(follow_page(&page, &old, &new, &bank)), writers);
+    tokio::join!(Box::pin(follow_page(&page, &old, &new, &bank, &token)), writers);
 
     let client = new.client().await;
     let expected = bank.expected.take().into_iter().map(|(key, sum)| (key.into(), sum.to_string().into()));
@@ -149,7 +145,14 @@ async fn migrate(megabytes: u64, timeout: Duration) {
     for index in 0..megabytes {
         assert_get_all(&client, &megabyte(index)).await;
     }
-    assert_eq!(bank.old.get("key0").await.unwrap_err().kind(), ErrorKind::Refused(Code::Fenced));
+    assert_eq!(old.command(GIDS, &get("key0")).await.code(), Code::Fenced);
+    for path in ["/", "/metrics", "/readyz"] {
+        eventually(path, TIMEOUT, async || {
+            let (status, text) = old.http(1, &format!("GET {path}"), "").await;
+            (status == 200).then_some(()).ok_or(text)
+        })
+        .await;
+    }
     println!("transfers by writer: {:?}", bank.transfers);
     old.finish_within(timeout).await;
     drop(old);
@@ -160,7 +163,7 @@ async fn migrate(megabytes: u64, timeout: Duration) {
 }
 
 /// Moves the cluster, and checks that users, expiry times and sessions arrive.
-async fn follow_page(page: &HowTo, old: &Cluster, new: &Cluster, bank: &Bank) {
+async fn follow_page(page: &HowTo, old: &Cluster, new: &Cluster, bank: &Bank, token: &str) {
     let add_user = async |name: &str| {
         let added = old.flotilla(&["user", "add", name, "--role", "editor"]).await.expect(0, &[]);
         added.stdout.trim_end().to_owned()
@@ -168,29 +171,43 @@ async fn follow_page(page: &HowTo, old: &Cluster, new: &Cluster, bank: &Bank) {
     old.flotilla(&["role", "add", "editor", "--write", "notes/"]).await.expect(0, &[]);
     let kept = add_user("kept").await;
     let deleted = add_user("deleted").await;
-    bank.old.put_with_ttl("ttl/base", "x", DAY).await.unwrap();
+    bank.client.put_with_ttl("ttl/base", "x", DAY).await.unwrap();
     bank.wait_for_transfers().await;
 
     Box::pin(start_standby(page, old, new, bank)).await;
 
     let added = add_user("added").await;
     old.flotilla(&["user", "delete", "deleted"]).await.expect(0, &[]);
-    bank.old.put_with_ttl("ttl/increment", "x", DAY).await.unwrap();
-    bank.old.put_with_ttl("ttl/short", "x", Duration::from_secs(8)).await.unwrap();
-    let expiry_times = read_expiry_times(&bank.old).await;
+    bank.client.put_with_ttl("ttl/increment", "x", DAY).await.unwrap();
+    bank.client.put_with_ttl("ttl/short", "x", Duration::from_secs(8)).await.unwrap();
+    let expiry_times = read_expiry_times(&bank.client).await;
     let request = append(write_id(7, 1), "once", "x");
     assert_eq!(old.command(GIDS, &request).await.code(), Code::Ok);
 
-    let crash = async {
-        let is_fenced = async || bank.was_fenced.get().then_some(()).ok_or(String::new());
-        eventually("a writer meets the fence", TIMEOUT, is_fenced).await;
-        tokio::join!(crash_controller_leader(old), crash_controller_leader(new));
+    page.run(old, "ca.crt").await.expect(0, &[]);
+    let leader = old.wait_leader(0).await;
+    let applications = Box::pin(Applications::start(page.dir(), token, old, new, leader)).await;
+    let acknowledged = bank.transfers[0].get() - 1;
+    let wait_for_status = async |expected: u16| {
+        eventually("the load balancer's check changes", TIMEOUT, async || {
+            let (status, text) = old.http(leader, "GET /readyz?check=serving", "").await;
+            (status == expected).then_some(()).ok_or(text)
+        })
+        .await;
     };
-    tokio::join!(page.run_until(old, "cutover", "the standby is serving"), Box::pin(crash));
+    wait_for_status(200).await;
+    let crashes = async {
+        wait_for_status(503).await;
+        tokio::join!(crash(old, leader), crash_controller_leader(new));
+    };
+    tokio::join!(page.run_until(old, "cutover", "the standby is serving"), Box::pin(crashes));
     bank.wait_for_transfers().await;
+    // Act as if an acknowledgement of the old cluster had been lost.
+    bank.transfer(0, acknowledged).await;
+    let client = &new.client().await;
+    applications.finish(client).await;
     bank.stop.set(true);
 
-    let client = bank.new.get().unwrap();
     let arrived = client.get("once").await.unwrap();
     assert_eq!(new.command(GIDS, &request).await.code(), Code::Ok);
     assert!(arrived.is_some() && client.get("once").await.unwrap() == arrived, "the retry was applied");
@@ -224,8 +241,7 @@ async fn start_standby(page: &HowTo, old: &Cluster, new: &Cluster, bank: &Bank) 
     old.flotilla(&["migration", "status"]).await.expect(0, &["encrypted with key"]);
 
     page.run(new, "init").await.expect(0, &[]);
-    let client = bank.new.get_or_init(|| new.client()).await;
-    assert_eq!(new.config(client).await.owners().count(), 256);
+    assert_eq!(new.config(&new.client().await).await.owners().count(), 256);
     let crash = async {
         page.wait_for(new, "the base is loading", |it| it["standby"]["base_bytes"].as_u64() > Some(0)).await;
         crash_controller_leader(new).await;

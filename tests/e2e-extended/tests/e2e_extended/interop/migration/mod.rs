@@ -1,5 +1,6 @@
 //! Cloud migration with SeaweedFS, a real S3 server that checks signatures and part sizes and can be killed.
 
+mod applications;
 mod consistency;
 mod credentials;
 mod how_to;
