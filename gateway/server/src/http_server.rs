@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_env::tls::Tls;
 use futures::TryFutureExt;
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::BoxFuture;
 use http::HeaderValue;
 use http::header::CONNECTION;
 use http_body_util::BodyExt;
@@ -18,6 +18,7 @@ use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 use tonic::body::Body;
@@ -108,11 +109,20 @@ pub fn serve(
 async fn serve_connection(mut connection: Connection, routes: Routes) {
     let info = connection.connect_info();
     let quota = connection.quota().clone();
-    // A connection that arrives during a fence gets one response, which may be an operator's.
-    let fence_begins = OptionFuture::from(quota.fence().age().is_none().then(|| quota.fence().begun()));
+    let requested = Arc::new(Notify::new());
+    // Every connection gets one response, which may be an operator's. Clients do not repeat a first request.
+    let fenced = {
+        let quota = quota.clone();
+        let requested = requested.clone();
+        async move {
+            requested.notified().await;
+            quota.fence().begun().await;
+        }
+    };
     let handling = Arc::new(Handling::default());
     connection.handling = Some(handling.clone());
     let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
+        requested.notify_one();
         info.clone().add_to(request.extensions_mut());
         let handler = handling.handlers.clone();
         let unread = (!request.body().is_end_stream()).then(|| handling.bodies.clone());
@@ -139,7 +149,7 @@ async fn serve_connection(mut connection: Connection, routes: Routes) {
         tokio::select! {
             biased;
             result = &mut serving => result,
-            Some(()) = fence_begins => {
+            () = fenced => {
                 serving.as_mut().graceful_shutdown();
                 serving.await
             }
@@ -160,7 +170,6 @@ async fn serve_connection(mut connection: Connection, routes: Routes) {
 #[cfg(test)]
 mod tests {
     use tokio::net::TcpStream;
-    use tokio::sync::Notify;
 
     use super::*;
 
@@ -219,10 +228,13 @@ mod tests {
             text
         };
 
+        let mut unused = send(&[]).await;
         let mut idle = send(&["/"]).await;
         while idle.read_u8().await.expect("a response") != b'.' {}
         assert!(read_until_closed(send(&["/fence", "/"]).await).await.ends_with("applied"));
         assert_eq!(read_until_closed(idle).await, "");
+        unused.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.expect("write");
+        assert!(read_until_closed(unused).await.contains("connection: close"));
         assert_eq!(read_until_closed(send(&["/", "/"]).await).await.matches("200 OK").count(), 1);
 
         quota.fence.set(false);

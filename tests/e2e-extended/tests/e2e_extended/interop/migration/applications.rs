@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use flotilla_client::Client;
-use flotilla_e2e::cluster::{Cluster, binary};
+use flotilla_e2e::cluster::{Cluster, binary, eventually};
 use flotilla_e2e::migration_fixture::TIMEOUT;
 use flotilla_test_support::{ports, tools};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
@@ -16,7 +16,8 @@ use tokio::time::timeout;
 
 use crate::interop::python::{install, python};
 
-const SCRIPT: &str = include_str!("applications.py");
+const SCRIPT: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e_extended/interop/migration/applications.py");
 
 /// A program that prints a line when it is ready, and finishes once it has read one.
 struct Program {
@@ -77,7 +78,8 @@ fn start_haproxy(dir: &Path, nodes: &[(&Cluster, u64)]) -> (Program, [u16; 3]) {
     }
     let file = dir.join("haproxy.cfg");
     std::fs::write(&file, config).unwrap();
-    (Program::spawn(command(&tools::pinned("haproxy")).args(["-db", "-f"]).arg(file)), ports)
+    let log = std::fs::File::create(dir.join("haproxy.log")).unwrap();
+    (Program::spawn(command(&tools::pinned("haproxy")).args(["-db", "-f"]).arg(file).stderr(log)), ports)
 }
 
 impl Applications {
@@ -92,14 +94,19 @@ impl Applications {
         let site = dir.join("site");
         std::fs::create_dir(&site).unwrap();
         install(&site).await;
+        // HAProxy uses every server until its first check.
+        eventually("HAProxy has dropped the standby's nodes", TIMEOUT, async || {
+            let log = std::fs::read_to_string(dir.join("haproxy.log")).unwrap();
+            (log.matches("is DOWN").count() >= 3 * ports.len()).then_some(()).ok_or(log)
+        })
+        .await;
         let variables = [
             ("FLOTILLA_ENDPOINTS", old.endpoints().join(",")),
             ("FLOTILLA_CA_CERT", dir.join("ca.crt").display().to_string()),
             ("FLOTILLA_TOKEN", token.to_owned()),
         ];
         let arguments = ports.map(|port| port.to_string());
-        let mut script =
-            Program::spawn(python(&site).args(["-c", SCRIPT]).args(arguments).envs(variables.clone()));
+        let mut script = Program::spawn(python(&site).arg(SCRIPT).args(arguments).envs(variables.clone()));
         let work = "echo $FLOTILLA_FENCING_TOKEN; read line; echo done";
         let arguments = ["--timeout=60s", "lock", "locks/cli", "--", "sh", "-c", work];
         let mut lock = Program::spawn(command(&binary::flotilla_path()).args(arguments).envs(variables));
