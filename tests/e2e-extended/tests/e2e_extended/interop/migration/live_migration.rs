@@ -175,6 +175,9 @@ async fn follow_page(page: &HowTo, old: &Cluster, new: &Cluster, bank: &Bank, to
     bank.wait_for_transfers().await;
 
     Box::pin(start_standby(page, old, new, bank)).await;
+    page.run(old, "ca.crt").await.expect(0, &[]);
+    let leader = old.wait_leader(0).await;
+    let applications = Box::pin(Applications::start(page.dir(), token, old, new, leader)).await;
 
     let added = add_user("added").await;
     old.flotilla(&["user", "delete", "deleted"]).await.expect(0, &[]);
@@ -184,9 +187,6 @@ async fn follow_page(page: &HowTo, old: &Cluster, new: &Cluster, bank: &Bank, to
     let request = append(write_id(7, 1), "once", "x");
     assert_eq!(old.command(GIDS, &request).await.code(), Code::Ok);
 
-    page.run(old, "ca.crt").await.expect(0, &[]);
-    let leader = old.wait_leader(0).await;
-    let applications = Box::pin(Applications::start(page.dir(), token, old, new, leader)).await;
     let acknowledged = bank.transfers[0].get() - 1;
     let wait_for_status = async |expected: u16| {
         eventually("the load balancer's check changes", TIMEOUT, async || {
