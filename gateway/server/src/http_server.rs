@@ -207,7 +207,7 @@ mod tests {
             "applied"
         };
         let routes = axum::Router::new()
-            .route("/", axum::routing::get(async || "."))
+            .route("/", axum::routing::get(async || "!"))
             .route("/fence", axum::routing::get(begin_fence));
         let socket = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = socket.local_addr().expect("bound");
@@ -230,7 +230,7 @@ mod tests {
 
         let mut unused = send(&[]).await;
         let mut idle = send(&["/"]).await;
-        while idle.read_u8().await.expect("a response") != b'.' {}
+        while idle.read_u8().await.expect("a response") != b'!' {}
         assert!(read_until_closed(send(&["/fence", "/"]).await).await.ends_with("applied"));
         assert_eq!(read_until_closed(idle).await, "");
         unused.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.expect("write");
