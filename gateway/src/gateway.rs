@@ -242,7 +242,7 @@ impl Gateway {
         if self.0.calls.is_closed() { Err(Error::shutting_down()) } else { Ok(token) }
     }
 
-    /// Admits a call that needs a shard group, unless no group has ever joined or the cluster has a successor.
+    /// Admits a call that needs a shard group, unless none has ever joined or the cluster has a successor.
     ///
     /// # Errors
     /// Fails in those cases, and like [`Self::begin`].
