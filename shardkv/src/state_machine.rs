@@ -8,7 +8,7 @@ use bytes::Bytes;
 use flotilla_types::cluster_version::{FIRST, check_known};
 use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::KEY_BYTES_MAX;
-use flotilla_types::state_machine::Sideloaded;
+use flotilla_types::state_machine::{Outage, Sideloaded};
 use flotilla_types::wire::decode_strict;
 use flotilla_types::{
     ConfigNum, EngineError, GroupId, IndexedWriteBatch, PerformanceHints, Reader, ShardConfig, ShardId,
@@ -294,6 +294,10 @@ impl StateMachine for ShardKv {
 
     fn required_version(command: &Command) -> u32 {
         command.kind.as_ref().map_or(FIRST, crate::cluster_version::required_version)
+    }
+
+    fn after_outage(&self, outage: Outage) -> Option<Command> {
+        Some(Command { kind: Some(Kind::GracePeriod(self.grace_period_after(outage)?)) })
     }
 
     fn finish_batch(&mut self, rows: &mut IndexedWriteBatch<'_>) {

@@ -104,6 +104,12 @@ pub trait StateMachine:
     /// Returns the command that records the `outcome` of `action`, or `None` if there is nothing to record.
     fn resolve(&self, action: &Self::Action, outcome: Self::Outcome) -> Option<Self::Command>;
 
+    /// Returns a command that the leader commits after an `outage`, ahead of the commands that waited for it.
+    /// It may be committed more than once.
+    fn after_outage(&self, _outage: Outage) -> Option<Self::Command> {
+        None
+    }
+
     /// Returns the key ranges `start <= key < end` that no live state refers to.
     ///
     /// Each replica deletes them on its own, off the write path. Deleting them must change no query result
@@ -119,6 +125,17 @@ pub trait StateMachine:
     fn gc_epoch(&self) -> u64 {
         0
     }
+}
+
+/// A time in which a group had no leader with a quorum, by the clock of the leader that has ended it.
+#[derive(Clone, Copy, Debug)]
+pub struct Outage {
+    /// How long it lasted. `u64::MAX` if the leader cannot know, because it was restarted.
+    pub duration_ms: u64,
+    /// When it ended, in Unix milliseconds.
+    pub ended_ms: u64,
+    /// The current time, in Unix milliseconds.
+    pub now_ms: u64,
 }
 
 /// Performance hints of a [`StateMachine`]. Every default is correct, so an empty `impl` will do.

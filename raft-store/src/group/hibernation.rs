@@ -181,6 +181,9 @@ impl PeerClients {
             }
             return;
         }
+        if is_sole_voter {
+            self.quorum.on_quorum(now);
+        }
         leader.checked_at = now;
         let vote = leader.vote;
         let hibernating_at = Some(leader.last);

@@ -17,7 +17,7 @@
 //!
 //! * Startup: [`options`], [`open`].
 //! * Requests: [`propose`] (with [`linger`], [`entry_window`] and [`sideload`]), [`read`], [`members`],
-//!   [`status`], [`quorum`].
+//!   [`status`], [`quorum`], [`outage`].
 //! * Log compaction: [`log_compaction`], [`retention`]. Free space and dead data: [`disk_space`].
 //! * Heartbeats and elections: [`heartbeat`], [`hibernation`], [`ticks`], [`fast_failover`].
 //! * The commit index: [`commit_delay`], [`commit_index`].
@@ -67,6 +67,7 @@ mod log_reversion;
 pub mod members;
 mod open;
 pub mod options;
+mod outage;
 pub mod progress;
 mod propose;
 pub mod quorum;
@@ -320,14 +321,7 @@ impl<M: StateMachine> Group<M> {
     /// for the first clock samples from its followers. That adds little, since the command cannot commit
     /// without their replies either.
     pub async fn command_timestamp(&self) -> u64 {
-        let try_timestamp = || {
-            let Some(now_ms) = self.inner.store.trusted_clock_ms() else { return Some(0) };
-            match self.skew_status(now_ms) {
-                SkewStatus::InSync => Some(now_ms),
-                SkewStatus::Skewed => Some(0),
-                SkewStatus::Unknown => None,
-            }
-        };
+        let try_timestamp = || timestamp(self.raft(), &self.inner.peers, &self.inner.store);
         if !self.is_leader() {
             return 0;
         }
@@ -336,26 +330,6 @@ impl<M: StateMachine> Group<M> {
         }
         let timeout = Duration::from_millis(self.inner.timings.election_ms_max);
         tokio::time::timeout(timeout, self.inner.clocks.wait_until(try_timestamp)).await.unwrap_or(0)
-    }
-
-    fn skew_status(&self, now_ms: u64) -> SkewStatus {
-        if self.inner.clocks.was_in_sync_at(now_ms) {
-            return SkewStatus::InSync;
-        }
-        let metrics = self.raft().metrics();
-        let metrics = metrics.borrow_watched();
-        let voters = metrics.membership_config.membership().voter_ids();
-        let status = self.inner.clocks.skew_status(voters, self.id().member, now_ms);
-        if self.inner.clocks.should_warn(status) {
-            tracing::warn!(
-                event = "clock_skew",
-                gid = self.id().gid.get(),
-                "this leader's clock is not within 10 s of a quorum of group {}; nothing expires until the \
-                 clocks agree. Correct the clock of this node or of its peers",
-                self.id().gid
-            );
-        }
-        status
     }
 
     /// Returns the leader if there is recent evidence that it is alive: this replica if a quorum has recently
@@ -580,5 +554,31 @@ impl<M: StateMachine> Group<M> {
 
     pub(crate) fn handler(&self) -> Arc<GroupHandler> {
         self.inner.handler.clone()
+    }
+}
+
+/// Returns the result of [`Group::command_timestamp`] for a leader, or `None` if it lacks clock samples.
+fn timestamp(raft: &Raft, peers: &PeerClients, store: &Store) -> Option<u64> {
+    let Some(now_ms) = store.trusted_clock_ms() else { return Some(0) };
+    if peers.clocks.was_in_sync_at(now_ms) {
+        return Some(now_ms);
+    }
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let voters = metrics.membership_config.membership().voter_ids();
+    let status = peers.clocks.skew_status(voters, peers.local.member, now_ms);
+    if peers.clocks.should_warn(status) {
+        tracing::warn!(
+            event = "clock_skew",
+            gid = peers.local.gid.get(),
+            "this leader's clock is not within 10 s of a quorum of group {}; nothing expires until the \
+             clocks agree. Correct the clock of this node or of its peers",
+            peers.local.gid
+        );
+    }
+    match status {
+        SkewStatus::InSync => Some(now_ms),
+        SkewStatus::Skewed => Some(0),
+        SkewStatus::Unknown => None,
     }
 }

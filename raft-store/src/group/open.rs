@@ -81,8 +81,14 @@ impl<M: StateMachine> Group<M> {
         })?;
         let (raft_state, role, stop_reason) = spawn_status_tasks(env, &raft, &replica, &peers);
         let spawner = env.spawner.child();
-        let (proposals, proposal_task) =
-            ProposalQueue::new(raft.clone(), raft_state.clone(), &limits, store, peers.clone());
+        let (proposals, proposal_task) = ProposalQueue::new(
+            raft.clone(),
+            raft_state.clone(),
+            &limits,
+            store,
+            peers.clone(),
+            replica.clone(),
+        );
         spawner.spawn(proposal_task);
         let leadership = LeadershipCheck::new(raft.clone(), peers.clone(), raft_state.clone(), role.clone());
         let (reads, read_task) =

@@ -33,11 +33,13 @@ use tokio::time::{Instant, sleep_until};
 use super::entry_window::EntryWindow;
 use super::linger::{Linger, NodeLinger};
 use super::options::GroupLimits;
+use super::outage::{Outage, OutageReporter};
 use super::status::{RaftState, Role};
 use crate::error::{LeaderInfo, ProposeError, error_chain};
 use crate::log::writer::LogWriter;
 use crate::metrics::StoreMetrics;
 use crate::raft_types::{C, Commands, Raft};
+use crate::state::view::Replica;
 use crate::store::Store;
 use crate::transport::peer_client::PeerClients;
 
@@ -102,8 +104,9 @@ impl<M: StateMachine> ProposalQueue<M> {
         raft: Raft,
         raft_state: watch::Receiver<RaftState>,
         limits: &GroupLimits,
-        store: &Store,
+        store: &Arc<Store>,
         peers: PeerClients,
+        replica: Arc<Replica<M>>,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (queue, receiver) = mpsc::channel(limits.queue_proposals_max.max(1));
         let group_memory = Resource::new(limits.queue_bytes_max);
@@ -112,6 +115,7 @@ impl<M: StateMachine> ProposalQueue<M> {
         let writer = store.writer.clone();
         let faults = peers.faults.clone();
         let node_memory = store.memory().pool(Share::Proposals).clone();
+        let outages = OutageReporter { replica, store: store.clone(), raft_state: raft_state.clone() };
         let proposals = Self {
             queue,
             counts: Arc::default(),
@@ -123,7 +127,8 @@ impl<M: StateMachine> ProposalQueue<M> {
             writer,
             faults,
         };
-        let batcher = ProposalBatcher { raft, receiver, pending: VecDeque::new(), limits, timeout, peers };
+        let batcher =
+            ProposalBatcher { raft, receiver, pending: VecDeque::new(), limits, timeout, peers, outages };
         let permits = proposals.permits.clone();
         (proposals, batcher.run(permits, store.linger.clone(), store.writer.metrics.clone()))
     }
@@ -249,6 +254,7 @@ struct ProposalBatcher<M: StateMachine> {
     limits: GroupLimits,
     timeout: Duration,
     peers: PeerClients,
+    outages: OutageReporter<M>,
 }
 
 impl<M: StateMachine> ProposalBatcher<M> {
@@ -294,6 +300,7 @@ impl<M: StateMachine> ProposalBatcher<M> {
                     // Yield, so that requests already received on other connections can join this entry.
                     tokio::task::yield_now().await;
                     self.peers.wake(&self.raft).await;
+                    self.outages.wait_for_state(&self.peers).await;
                     let entry = self.next_entry();
                     let commands = count_commands(&entry);
                     let now = Instant::now();
@@ -303,7 +310,9 @@ impl<M: StateMachine> ProposalBatcher<M> {
                         window.on_sent(bytes);
                         sent_at = now;
                         let peers = self.peers.clone();
-                        let written = propose_entry(self.raft.clone(), peers, entry, self.timeout);
+                        // An entry with an SST has exactly one command.
+                        let report = self.outages.report(&self.raft, &peers).filter(|_| entry[0].sst.is_empty());
+                        let written = propose_entry(self.raft.clone(), peers, report, entry, self.timeout);
                         let outcome = move |is_applied: bool| {
                             drop(permit);
                             (commands, bytes, now.elapsed(), is_applied)
@@ -371,10 +380,11 @@ fn count_commands<'p, M: StateMachine>(proposals: impl IntoIterator<Item = &'p P
 }
 
 /// Proposes one entry, waits until it is applied, and sends each proposal its result. Returns whether it is
-/// known to have been applied.
+/// known to have been applied. The entry starts with the `report` of an outage, if there is one.
 async fn propose_entry<M: StateMachine>(
     raft: Raft,
     peers: PeerClients,
+    report: Option<(Outage, Bytes)>,
     mut entry: Vec<Proposal<M>>,
     timeout: Duration,
 ) -> bool {
@@ -386,7 +396,8 @@ async fn propose_entry<M: StateMachine>(
         let commands = proposal.commands.iter_mut();
         commands.map(std::mem::take)
     });
-    let batch = pb::CommandBatch { commands: commands.collect() };
+    let (outage, report) = report.unzip();
+    let batch = pb::CommandBatch { commands: report.into_iter().chain(commands).collect() };
     let sst = entry.first_mut().map(|proposal| std::mem::take(&mut proposal.sst)).unwrap_or_default();
     let mut write = std::pin::pin!(write_to_raft::<M>(raft, batch, sst));
     let written = loop {
@@ -399,7 +410,13 @@ async fn propose_entry<M: StateMachine>(
     let timed_out = || Err(ProposeError::Unknown("timed out waiting for the commit".to_owned()));
     let is_applied = matches!(written, Ok(Ok(_)));
     match written.unwrap_or_else(|_| timed_out()) {
-        Ok(responses) => send_responses(entry, responses),
+        Ok(mut responses) => {
+            if let Some(outage) = outage {
+                peers.quorum.on_outage_reported(outage);
+                responses.remove(0);
+            }
+            send_responses(entry, responses);
+        }
         Err(error) => {
             for proposal in entry {
                 let _ = proposal.reply.send(Err(error.clone()));

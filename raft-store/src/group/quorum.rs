@@ -11,7 +11,7 @@
 //!   a quorum know who is missing. A follower with a leader sends no requests.
 //!
 //! These facts are reported, and a leader that reaches no quorum [pauses replication](super::heartbeat).
-//! Safety does not depend on them.
+//! They also show [outages](super::outage). Safety does not depend on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use super::Group;
 use super::options::RaftTimings;
+use super::outage::Outage;
 use super::status::Role;
 use crate::log::replica_log::next_index;
 use crate::raft_types::Raft;
@@ -76,6 +77,23 @@ struct State {
     /// Whether the sender of the latest append or heartbeat had no quorum.
     is_leader_isolated: bool,
     members: BTreeMap<MemberId, Exchange>,
+    outage: Option<Outage>,
+    /// The latest term for which a working leader has made this replica its successor.
+    transferred_term: Option<u64>,
+}
+
+impl State {
+    /// Returns the time from the last contact with a quorum until `at`.
+    fn gap_until(&self, at: Instant) -> Duration {
+        self.quorum_at.map_or(Duration::MAX, |last| at.saturating_duration_since(last))
+    }
+
+    /// Records an outage, or merges it into one that has not been reported.
+    fn add_outage(&mut self, duration: Duration, has_ended: bool) {
+        let duration = self.outage.map_or(duration, |earlier| earlier.duration.max(duration));
+        let has_ended = has_ended && self.outage.is_none_or(|earlier| earlier.has_ended);
+        self.outage = Some(Outage { duration, noticed_at: Instant::now(), has_ended });
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -100,12 +118,51 @@ impl QuorumTracker {
 
     /// Records that a quorum has just elected this replica.
     pub fn on_elected(&self) {
-        self.state.lock().quorum_at = Some(Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        let gap = state.gap_until(now);
+        state.add_outage(gap, false);
+        state.quorum_at = Some(now);
+    }
+
+    /// Records that this leader has applied the first entry of its term.
+    pub fn on_term_applied(&self) {
+        if let Some(outage) = &mut self.state.lock().outage {
+            *outage = Outage { noticed_at: Instant::now(), has_ended: true, ..*outage };
+        }
+    }
+
+    /// Records that the leader of `term` works, and is transferring its leadership to this replica.
+    pub fn on_transfer(&self, term: u64) {
+        self.state.lock().transferred_term = term.checked_add(1);
+    }
+
+    /// Returns the outage that this leader of `term` has not reported, or that still lasts.
+    pub fn outage(&self, term: u64) -> Option<Outage> {
+        let mut state = self.state.lock();
+        if state.transferred_term == Some(term) {
+            state.outage.take_if(|outage| outage.duration <= self.timeout);
+        }
+        let now = Instant::now();
+        let gap = state.gap_until(now);
+        // The reply that ends it may have arrived, although `refresh` has not seen it yet.
+        let lasting =
+            (gap > self.timeout).then_some(Outage { duration: gap, noticed_at: now, has_ended: true });
+        lasting.or(state.outage)
+    }
+
+    /// Forgets `outage`, unless it has not ended or another has followed.
+    pub fn on_outage_reported(&self, outage: Outage) {
+        self.state.lock().outage.take_if(|current| *current == outage && outage.has_ended);
     }
 
     /// Records that a quorum has answered requests that this leader sent at `at`.
     pub fn on_quorum(&self, at: Instant) {
         let mut state = self.state.lock();
+        let gap = state.gap_until(at);
+        if gap > self.timeout {
+            state.add_outage(gap, true);
+        }
         state.quorum_at = state.quorum_at.max(Some(at));
     }
 
@@ -125,8 +182,9 @@ impl QuorumTracker {
             true => Some(Duration::ZERO),
             false => metrics.last_quorum_acked.map(|acked| acked.elapsed()),
         };
-        let mut state = self.state.lock();
-        state.quorum_at = state.quorum_at.max(acked_ago.and_then(|ago| Instant::now().checked_sub(ago)));
+        if let Some(at) = acked_ago.and_then(|ago| Instant::now().checked_sub(ago)) {
+            self.on_quorum(at);
+        }
     }
 
     /// Records whether the sender of an append or a heartbeat says that it has no quorum.
@@ -139,6 +197,7 @@ impl QuorumTracker {
         let mut state = self.state.lock();
         if !state.is_leader_isolated {
             state.quorum_at = Some(now);
+            state.outage = None;
         }
     }
 

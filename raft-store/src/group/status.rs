@@ -138,6 +138,10 @@ pub(crate) async fn publish_raft_state(
                 quorum.on_elected();
                 faults.hit(code_probe::ELECTION_WON);
             }
+            let serves = |it: &RaftState| it.role == Role::Leader && it.applied_term >= it.term;
+            if serves(&current) && !serves(previous) {
+                quorum.on_term_applied();
+            }
             *previous = current;
             changed
         });

@@ -18,11 +18,12 @@ use tonic::{Status, Streaming};
 use crate::blocking::blocking;
 use crate::code_probe;
 use crate::convert;
+use crate::group::step_down::other_voters;
 use crate::log::replica_log::next_index;
 use crate::raft_types::{C, Commands, LogId, Payload, Raft, Vote};
 use crate::space::{DiskPressure, DiskSpace};
 use crate::state::erased::ErasedReplica;
-use crate::transport::peer_client::PeerClients;
+use crate::transport::peer_client::{PeerClients, VoteKind};
 use crate::transport::read_index_acks::accepts_leader;
 use crate::transport::snapshot::recv::{IncomingSnapshot, SnapshotReceiver};
 use crate::transport::sst_staging::SstStager;
@@ -218,10 +219,30 @@ impl GroupHandler {
         request: TransferLeaderRequest<C>,
     ) -> Result<pb::TransferLeaderReply, Status> {
         self.peers.hibernation.end_lease(*request.from_leader());
+        if *request.to_node_id() == self.peers.local.member {
+            self.check_predecessor(*request.from_leader());
+        }
         let accepted = self.raft.handle_transfer_leader(request).await.map_err(stopped_status)?;
         Ok(pb::TransferLeaderReply {
             refusal: accepted.err().map(|error| error.to_string()).unwrap_or_default(),
         })
+    }
+
+    /// Asks the leader with `vote`, which is handing over to this replica, whether it has stalled. Unless it
+    /// denies that, the transfer counts as the end of an outage.
+    fn check_predecessor(&self, vote: Vote) {
+        let voters = other_voters(&self.raft, &self.peers);
+        let Some(leader) = voters.into_iter().find(|it| it.target == vote.leader_id.voted_for) else {
+            return;
+        };
+        let peers = self.peers.clone();
+        self.peers.spawner.spawn(async move {
+            let term = vote.leader_id.term;
+            let request = VoteRequest::new(Vote::new(term, peers.local.member), None);
+            if leader.request_vote(request, VoteKind::PreVote).await.is_ok_and(|(_, it)| !it.is_stalled) {
+                peers.quorum.on_transfer(term);
+            }
+        });
     }
 
     /// Answers a leader that asks how much of the snapshot in `begin` this replica has.

@@ -1,4 +1,5 @@
 //! Stops the replicated time for a freeze or a fence, and resumes it with a grace period.
+//! An outage, in which nothing advances the time, ends with one too.
 //!
 //! A grace period is a [hold](super::holds) on all keys of a shard, which has at most one. Every request with
 //! a timestamp before its end counts as its holder. New TTLs count from the shard's time.
@@ -7,8 +8,10 @@
 //! |--------------------------------------------------------------------------|-------------------------|
 //! | a thaw                                                                   | 250 ms to 1 s           |
 //! | a fence, in the cluster that serves next                                 | 5 s                     |
+//! | `GracePeriod`, after an outage                                           | 2 to 5 s                |
 //! | `GracePeriod`, if a continuous backup delays a renewal that is urgent    | as long as it requests  |
 
+use flotilla_types::state_machine::Outage;
 use flotilla_types::{EngineError, IndexedWriteBatch, ShardId};
 
 use crate::api::{GracePeriod, Hold, Reply, Txn};
@@ -22,7 +25,10 @@ const THAW_GRACE_MS_MIN: u64 = 250;
 const THAW_GRACE_MS_MAX: u64 = 1000;
 /// The time that clients get after a fence to find the cluster that serves, and to renew their keys.
 const FENCE_GRACE_MS: u64 = 5000;
-/// For how long a fence, or freezes in quick succession, may keep a key alive after its deadline.
+/// The shortest grace period after an outage. It covers a renewal interval of a second and a client's
+/// backoff, and grows with the outage up to [`FENCE_GRACE_MS`].
+const OUTAGE_GRACE_MS_MIN: u64 = 2000;
+/// For how long a fence, outages, or freezes in quick succession may keep a key alive after its deadline.
 const OVERDUE_MS_MAX: u64 = 60_000;
 
 impl ShardKv {
@@ -55,6 +61,22 @@ impl ShardKv {
     /// Begins the grace period with which the keys of a fenced cluster are served again.
     pub(crate) fn resume_after_fence(&mut self, rows: &mut IndexedWriteBatch<'_>, now_ms: u64) {
         self.begin_grace_period(rows, now_ms, FENCE_GRACE_MS, OVERDUE_MS_MAX);
+    }
+
+    /// Returns the command that begins the grace period after `outage`, unless no key would expire in it.
+    pub(crate) fn grace_period_after(&self, outage: Outage) -> Option<GracePeriod> {
+        let grace_ms = outage.duration_ms.saturating_add(OUTAGE_GRACE_MS_MIN).min(FENCE_GRACE_MS);
+        let until_ms = outage.ended_ms.saturating_add(grace_ms);
+        // The command first advances the time to its timestamp, so that lies as far back as the bound allows.
+        let from_ms = outage.now_ms.saturating_sub(OVERDUE_MS_MAX).max(1);
+        let needs_grace = |shard: &&ShardId| {
+            let state = self.state(**shard);
+            let may_extend = |hold: &Hold| hold.time_ms >= state.to_replicated_ms(from_ms);
+            self.may_expire_by(**shard, until_ms) && state.grace_hold().is_none_or(may_extend)
+        };
+        let shards: Vec<u32> = self.expiring.iter().filter(needs_grace).map(|shard| shard.get()).collect();
+        let is_needed = outage.now_ms < until_ms && !shards.is_empty();
+        is_needed.then(|| GracePeriod { shards, now_ms: from_ms, grace_ms: until_ms - from_ms })
     }
 
     pub(crate) fn grace_period(&mut self, GracePeriod { shards, now_ms, grace_ms }: GracePeriod) -> Reply {

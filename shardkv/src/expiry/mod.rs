@@ -67,7 +67,7 @@
 //! runs it on a *forecast*, which is the state that its keys will have at a fixed time in the near future. It
 //! then waits for that time, advances its holds to it, and commits. The shard sees only `HoldExpiry`.
 //!
-//! # Freezes: grace periods and deferred keep-alives
+//! # Freezes and outages: grace periods and deferred keep-alives
 //!
 //! A [frozen](crate::freeze) group's rows must not change while a backup reads them. Its time therefore
 //! stops, and its reads ignore the leader's clock. But clients cannot renew their TTLs either, and when the
@@ -83,6 +83,10 @@
 //! A transaction that has waited for the thaw may carry expiry times that are nearly over. If it is past its
 //! `stale_after_ms`, its comparisons fail during the grace period, so that its sender computes new ones.
 //!
+//! Clients cannot renew while their group has no leader with a quorum either. The first entry that a leader
+//! proposes after such an *outage* therefore starts with a grace period. No command or read can expire a key
+//! before it, because only the log advances the time.
+//!
 //! # Where these rules apply
 //!
 //! | Step                          | Calls                                                                 |
@@ -96,6 +100,7 @@
 //! | a freeze or a fence begins    | `stop_time`                                                           |
 //! | a frozen group gets a write   | `defer_keep_alive`                                                    |
 //! | a freeze or a fence ends      | `resume_after_thaw` or `resume_after_fence`                           |
+//! | an outage ends                | `grace_period_after`                                                  |
 //! | a seal, recovery or restore   | `end_all_holds`                                                       |
 
 mod deadlines;

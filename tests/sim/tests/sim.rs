@@ -29,6 +29,7 @@ mod load;
 mod locks;
 mod many_groups;
 mod multi_raft;
+mod outages;
 mod partial_failures;
 mod pause;
 mod placement;

@@ -8,6 +8,7 @@
 //! | a read finds a key due                 | proposes `Tick`, or ends a hold              | `due`          |
 //! | a transaction has an expiry conflict   | retries it, and then holds its keys          | `conflict`     |
 //! | a continuous backup delays a renewal   | proposes `GracePeriod`                       | `grace`        |
+//! | an outage ends                         | proposes `GracePeriod`                       | in `Group`     |
 //! | a holder's keys keep expiring          | pauses its clock, and proposes `HoldExpiry`  | `reservations` |
 
 mod conflict;
