@@ -15,9 +15,10 @@ const RPC_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 /// replicas that they name, and the nodes in the registry.
 const PROBE_ROUNDS: u32 = 3;
 
-/// Returns a prober with the user's credentials, whose rounds of calls fit into `--timeout`.
+/// Returns a prober with the user's credentials, whose DNS lookups and rounds of calls fit into `--timeout`.
 pub(crate) fn prober(global: &GlobalArgs) -> Prober {
-    Prober::new(global.environment(), (global.timeout / PROBE_ROUNDS).min(RPC_TIMEOUT_MAX))
+    let rpc_timeout = (global.timeout / PROBE_ROUNDS).min(RPC_TIMEOUT_MAX);
+    Prober::new(global.environment(), rpc_timeout).wait_for_lookups(global.timeout - rpc_timeout)
 }
 
 /// Queries the cluster that `--endpoints` belong to.

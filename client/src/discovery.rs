@@ -10,17 +10,19 @@
 use std::time::Duration;
 
 use flotilla_env::Environment;
+use flotilla_env::dns::timeout_after_lookup;
 use flotilla_proto::ctrl_v1::{GetStatusRequest, GetStatusResponse};
 use flotilla_types::ClusterId;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, timeout_at};
 
+use crate::client::deadline_after;
 use crate::connections::Connections;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
 
-/// The longest wait for a first response. Without one, the caller's own retries take over.
+/// The longest wait for a response, not counting DNS. Without one, the caller's own retries take over.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the other endpoints after the first response. Endpoints that a response names as
 /// controller nodes are not waited for.
@@ -57,9 +59,10 @@ pub fn discover<'a>(
 ) -> BoxFuture<'a, Result<Discovery, ClientError>> {
     Box::pin(async move {
         let connections = Connections::new(env, cluster);
-        let mut deadline = Instant::now() + FIRST_RESPONSE_TIMEOUT.min(timeout / 2);
+        let lookup_deadline = deadline_after(timeout / 2);
+        let mut deadline = lookup_deadline;
         let mut requests: FuturesUnordered<_> =
-            endpoints.iter().map(|address| ask(&connections, address)).collect();
+            endpoints.iter().map(|address| ask(&connections, address, lookup_deadline)).collect();
         let mut awaited: Vec<&String> = endpoints.iter().collect();
         let mut responses: Vec<(&String, GetStatusResponse)> = Vec::new();
         let mut incompatible = None;
@@ -131,12 +134,17 @@ pub fn ensure_same_cluster(first: (&str, &str), second: (&str, &str)) -> Result<
 async fn ask<'a>(
     connections: &Connections,
     address: &'a String,
+    lookup_deadline: Instant,
 ) -> (&'a String, Result<GetStatusResponse, EndpointError>) {
     let response = match connections.ctrl(address) {
         Ok(mut node) => {
             let request = connections.request(GetStatusRequest::default(), FIRST_RESPONSE_TIMEOUT);
-            let response = node.get_status(request).await.map(tonic::Response::into_inner);
-            response.map_err(|status| EndpointError::from_status(address, &status))
+            let call = node.get_status(request);
+            let response = timeout_after_lookup(address, FIRST_RESPONSE_TIMEOUT, lookup_deadline, call).await;
+            let response = response.unwrap_or_else(|| Err(tonic::Status::deadline_exceeded("no response")));
+            response
+                .map(tonic::Response::into_inner)
+                .map_err(|status| EndpointError::from_status(address, &status))
         }
         Err(error) => Err(error),
     };

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use flotilla_env::connections::is_misdirected;
+use flotilla_env::dns::explain_timeout;
 use flotilla_env::net::is_connection_refused;
 use flotilla_env::tls::is_tls_failure;
 use flotilla_proto::identity::Rejection;
@@ -83,12 +84,16 @@ const PROTOCOL_ERROR_PATTERNS: [&str; 7] = [
 impl EndpointError {
     /// Creates an error for a request that was definitely not executed.
     pub fn unsent(endpoint: &str, kind: EndpointErrorKind, detail: impl Into<String>) -> Self {
-        Self { endpoint: endpoint.into(), kind, detail: detail.into(), sent: false }
+        let detail = match kind {
+            EndpointErrorKind::TimedOut => explain_timeout(endpoint, detail.into()),
+            _ => detail.into(),
+        };
+        Self { endpoint: endpoint.into(), kind, detail, sent: false }
     }
 
     /// Creates an error for a request that may have been executed.
     pub fn sent(endpoint: &str, kind: EndpointErrorKind, detail: impl Into<String>) -> Self {
-        Self { endpoint: endpoint.into(), kind, detail: detail.into(), sent: true }
+        Self { sent: true, ..Self::unsent(endpoint, kind, detail) }
     }
 
     /// Returns the error for the caller if this failure is a denial by access control.
@@ -161,7 +166,10 @@ fn is_connect_error(status: &Status) -> bool {
 /// that.
 fn describe_status(status: &Status) -> String {
     if let Some(error) = causes(status).find(|cause| cause.is::<std::io::Error>()) {
-        return error.to_string().to_lowercase();
+        // Only the operating system's messages start with a capital letter.
+        let mut text = error.to_string();
+        text.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
+        return text;
     }
     let mut text = status.message().trim().to_owned();
     for cause in causes(status).map(|cause| cause.to_string()) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use flotilla_env::Token;
+use flotilla_env::dns;
 use flotilla_env::tls::{Socket, Tls};
 use redis::aio::MultiplexedConnection;
 use redis::{
@@ -83,11 +84,16 @@ impl Connection {
         timeout: Duration,
     ) -> Result<Self> {
         let connect = async {
-            let socket = TcpStream::connect(address).await.map_err(|it| exit::unreachable(it.to_string()))?;
+            let (host, port) = address.rsplit_once(':').context("the address has no port")?;
+            let port = port.parse()?;
+            let resolved = dns::resolve(host, Duration::ZERO).await;
+            let mut addresses = resolved.map_err(|it| exit::unreachable(it.to_string()))?.addresses;
+            addresses.iter_mut().for_each(|address| address.set_port(port));
+            let socket =
+                TcpStream::connect(&addresses[..]).await.map_err(|it| exit::unreachable(it.to_string()))?;
             socket.set_nodelay(true)?;
             let socket: Box<dyn Socket> = match tls {
                 Some(config) => {
-                    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
                     let host = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
                     Box::new(TlsConnector::from(Arc::new(config)).connect(host, socket).await?)
                 }
@@ -100,7 +106,8 @@ impl Connection {
             anyhow::Ok(Self { inner, address: address.to_owned() })
         };
         let connected = tokio::time::timeout(timeout, Box::pin(connect)).await;
-        let connected = connected.unwrap_or_else(|_| Err(exit::unreachable("no response within --timeout")));
+        let timed_out = || dns::explain_timeout(address, "no response within --timeout".to_owned());
+        let connected = connected.unwrap_or_else(|_| Err(exit::unreachable(timed_out())));
         connected.with_context(|| format!("cannot connect to {address}"))
     }
 

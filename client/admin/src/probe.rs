@@ -9,14 +9,15 @@ use std::error::Error;
 use std::future::Future;
 use std::time::Duration;
 
-use flotilla_client::rpc::{self, RpcClient, RpcFuture};
+use flotilla_client::rpc::{RpcClient, RpcFuture};
 use flotilla_client::{ClientError, EndpointError, EndpointErrorKind, ensure_same_cluster};
-use flotilla_env::Environment;
 use flotilla_env::net::ConnectionClass;
+use flotilla_env::{Environment, dns};
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusRequest, GetSchedulerStatusResponse, QueryRequest, QueryResponse, Registry,
     ShardConfig, WatchConfigRequest,
 };
+use flotilla_proto::format;
 use flotilla_proto::identity::is_denial;
 use flotilla_proto::kv_v1::{
     CompactRequest, CompactResponse, GetDigestRequest, GetDigestResponse, GetStatusRequest, GetStatusResponse,
@@ -26,6 +27,7 @@ use flotilla_proto::relay::RELAY_METADATA;
 use flotilla_types::ClusterId;
 use futures::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
 use crate::health::{ClusterView, ProbedNode};
@@ -88,6 +90,8 @@ impl From<&Status> for FailedCall {
 pub struct Prober {
     env: Environment,
     rpc_timeout: Duration,
+    /// Until when a call's timeout is extended while it waits for DNS.
+    lookup_deadline: Instant,
     /// The same as `env`, without relays.
     direct: Option<Environment>,
 }
@@ -96,7 +100,13 @@ impl Prober {
     /// Creates a prober that calls the nodes through the network of `env`, and waits for each call for at
     /// most `rpc_timeout`.
     pub fn new(env: Environment, rpc_timeout: Duration) -> Self {
-        Self { env, rpc_timeout, direct: None }
+        Self { env, rpc_timeout, lookup_deadline: Instant::now(), direct: None }
+    }
+
+    /// Lets calls wait for slow DNS lookups during the next `time`, in addition to their timeout.
+    #[must_use]
+    pub fn wait_for_lookups(self, time: Duration) -> Self {
+        Self { lookup_deadline: Instant::now() + time, ..self }
     }
 
     /// Makes the views list the nodes that respond through a [relay](flotilla_client::Relay), but not through
@@ -203,16 +213,18 @@ impl Prober {
     }
 
     async fn scheduler(&self, view: &ClusterView) -> Option<GetSchedulerStatusResponse> {
-        let node = self.connect(address_of(view, view.leader(0)?.0)?, None).ok()?;
-        let response = with_timeout(self.rpc_timeout, node.call(GetSchedulerStatusRequest {})).await.ok()?;
+        let address = address_of(view, view.leader(0)?.0)?;
+        let call = self.connect(address, None).ok()?.call(GetSchedulerStatusRequest {});
+        let response = self.with_timeout(address, self.rpc_timeout, call).await.ok()?;
         response.leader.is_none().then_some(response)
     }
 
     /// Asks the most recent controller replica, which needs no quorum.
     async fn backups(&self, view: &ClusterView) -> Option<GetBackupsResponse> {
         let (node, _) = view.replicas(0).max_by_key(|(_, it)| (it.applied, it.role == "leader"))?;
-        let call = self.connect(address_of(view, node)?, None).ok()?.call(GetBackupsRequest { stale: true });
-        let response = with_timeout(self.rpc_timeout, call).await.ok()?;
+        let address = address_of(view, node)?;
+        let call = self.connect(address, None).ok()?.call(GetBackupsRequest { stale: true });
+        let response = self.with_timeout(address, self.rpc_timeout, call).await.ok()?;
         response.leader.is_none().then_some(response)
     }
 
@@ -230,7 +242,7 @@ impl Prober {
     ) -> BoxFuture<'a, Result<Response<GetStatusResponse>, FailedCall>> {
         Box::pin(async move {
             let call = self.connect(address, None)?.call_with_metadata(GetStatusRequest { gid: None });
-            with_timeout(self.rpc_timeout, call).await
+            self.with_timeout(address, self.rpc_timeout, call).await
         })
     }
 
@@ -247,8 +259,12 @@ impl Prober {
     ) -> BoxFuture<'a, Result<GetDigestResponse, FailedCall>> {
         Box::pin(async move {
             let timeout = self.rpc_timeout + Duration::from_secs(bytes / DIGEST_BYTES_PER_SECOND_MIN);
-            with_timeout(timeout, self.connect(address, None)?.call(GetDigestRequest { gid, slice: None }))
-                .await
+            self.with_timeout(
+                address,
+                timeout,
+                self.connect(address, None)?.call(GetDigestRequest { gid, slice: None }),
+            )
+            .await
         })
     }
 
@@ -278,7 +294,22 @@ impl Prober {
         known: Option<WatchConfigRequest>,
     ) -> Result<QueryResponse, FailedCall> {
         let request = QueryRequest { num: None, registry: true, stale: true, known };
-        with_timeout(self.rpc_timeout, self.connect(address, cluster)?.call(request)).await
+        self.with_timeout(address, self.rpc_timeout, self.connect(address, cluster)?.call(request)).await
+    }
+
+    async fn with_timeout<T>(
+        &self,
+        address: &str,
+        timeout: Duration,
+        call: RpcFuture<T>,
+    ) -> Result<T, FailedCall> {
+        let Some(result) = dns::timeout_after_lookup(address, timeout, self.lookup_deadline, call).await
+        else {
+            let message =
+                dns::explain_timeout(address, format!("no response within {}", format::duration(timeout)));
+            return Err(FailedCall { kind: EndpointErrorKind::TimedOut, message });
+        };
+        result.map_err(|status| FailedCall::from(&status))
     }
 
     fn now_ms(&self) -> u64 {
@@ -374,7 +405,8 @@ impl<'a> Probe<'a> {
     /// because it is also used if it is merely faster than the first direct connection.
     async fn confirm_relayed(&self, view: &mut ClusterView) {
         let Some(direct) = &self.prober.direct else { return };
-        let direct = Prober::new(direct.clone(), self.prober.rpc_timeout.min(DIRECT_TIMEOUT_MAX));
+        let rpc_timeout = self.prober.rpc_timeout.min(DIRECT_TIMEOUT_MAX);
+        let direct = Prober { env: direct.clone(), rpc_timeout, direct: None, ..*self.prober };
         let relayed = std::mem::take(&mut *self.relayed.lock());
         let nodes =
             view.nodes.iter().filter(|probed| probed.status.is_ok() && relayed.contains(&probed.address));
@@ -474,10 +506,6 @@ fn verify_identity(probed: &mut ProbedNode, cluster: &str, registry: &Registry) 
     } else {
         probed.node = status.node;
     }
-}
-
-async fn with_timeout<T>(timeout: Duration, call: RpcFuture<T>) -> Result<T, FailedCall> {
-    rpc::with_timeout(timeout, call).await.map_err(|status| FailedCall::from(&status))
 }
 
 /// Describes a failed RPC by its root cause.

@@ -81,6 +81,7 @@ async fn foreign_grpc_server_is_not_flotilla() {
 async fn unresolvable_host_is_unreachable() {
     let error = connect_error("no-such-host.invalid:7101").await;
     assert_eq!(error.kind(), ErrorKind::Unreachable, "{error}");
+    assert!(error.to_string().contains("DNS lookup of no-such-host.invalid"), "{error}");
 }
 
 #[tokio::test]

@@ -21,6 +21,8 @@ use crate::target::{RequestOptions, WriteMode};
 use crate::upload::{CHUNK_BYTES, Pacer};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a connection to a known host waits for a lookup. The addresses of a cloud's store change often.
+const LOOKUP_WAIT: Duration = Duration::from_secs(1);
 /// The limit on a response body other than an object. A listing of 1000 keys takes under a megabyte.
 const RESPONSE_BYTES_MAX: u64 = 8 << 20;
 /// The time limit for reading a response body. It is long because `CompleteMultipartUpload` can take minutes.
@@ -33,6 +35,18 @@ pub type InProcessService = BoxCloneSyncService<http::Request<Bytes>, http::Resp
 enum Transport {
     Network(Arc<Clients>),
     InProcess(InProcessService),
+}
+
+/// Keeps a store reachable while DNS is slow or fails.
+struct Resolver;
+
+impl reqwest::dns::Resolve for Resolver {
+    fn resolve(&self, name: reqwest::dns::Name) -> reqwest::dns::Resolving {
+        Box::pin(async move {
+            let resolved = flotilla_env::dns::resolve(name.as_str(), LOOKUP_WAIT).await?;
+            Ok(Box::new(resolved.addresses.into_iter()) as reqwest::dns::Addrs)
+        })
+    }
 }
 
 /// Separate clients for loopback hosts, which bypass any configured proxy, and for remote hosts.
@@ -60,6 +74,7 @@ impl Clients {
             install_crypto_provider();
             let builder = reqwest::Client::builder()
                 .connect_timeout(CONNECT_TIMEOUT)
+                .dns_resolver(Arc::new(Resolver))
                 .redirect(reqwest::redirect::Policy::none())
                 .http1_only()
                 .user_agent("flotilla");
@@ -267,7 +282,9 @@ pub fn install_crypto_provider() {
 
 /// Converts a transport error to a failure, removing the possibly presigned URL.
 pub fn transport_failure(error: reqwest::Error) -> RequestFailure {
-    RequestFailure::no_response(format_chain(&error.without_url()))
+    let address = format!("{}:0", error.url().and_then(Url::host_str).unwrap_or_default());
+    let message = format_chain(&error.without_url());
+    RequestFailure::no_response(flotilla_env::dns::explain_timeout(&address, message))
 }
 
 /// Formats an error and its sources. The caller must first remove any URL from the error.

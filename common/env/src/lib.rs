@@ -6,6 +6,7 @@
 //!
 //! * [`net`] carries gRPC calls: over TCP in production, and in memory in the simulator.
 //! * [`connections`] shares outgoing connections, and replaces those on which the wrong node answers.
+//! * [`dns`] looks up host names, and remembers their addresses for when that is slow or fails.
 //! * [`keepalive`] tells a slow connection from a dead one, and [`progress`] has the timeouts that use this.
 //! * [`tls`] encrypts and authenticates the connections over TCP.
 //! * [`failpoints`] lets the simulator force rare behaviour and count the code paths that a run covers.
@@ -22,6 +23,7 @@
 mod backoff;
 pub mod connections;
 mod credentials;
+pub mod dns;
 pub mod duration;
 pub mod failpoints;
 pub mod histogram;

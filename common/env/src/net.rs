@@ -6,6 +6,7 @@
 //! routes in memory and drops, delays and duplicates the encoded frames.
 
 use std::collections::HashMap;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use http::{Request, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
@@ -27,6 +29,7 @@ use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
 use crate::connections::{Connections, NODE_METADATA};
+use crate::dns;
 use crate::keepalive::{KeepaliveSocket, Remote};
 use crate::progress::TRANSFER_TIME_MAX;
 
@@ -43,8 +46,8 @@ pub struct CallError(#[source] pub BoxError);
 pub fn is_connection_refused(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |cause| cause.source());
     causes.any(|cause| {
-        let error = cause.downcast_ref::<std::io::Error>();
-        error.is_some_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+        let error = cause.downcast_ref::<io::Error>();
+        error.is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
     })
 }
 
@@ -60,7 +63,7 @@ pub type GrpcService = BoxCloneSyncService<http::Request<Body>, http::Response<B
 
 /// An in-process service that handles HTTP requests in place of an object store. Cheap to clone.
 pub type ObjectStoreService =
-    BoxCloneSyncService<http::Request<bytes::Bytes>, http::Response<bytes::Bytes>, std::io::Error>;
+    BoxCloneSyncService<http::Request<bytes::Bytes>, http::Response<bytes::Bytes>, io::Error>;
 
 /// A class of traffic. Each class has its own connection to a peer, which avoids head-of-line blocking.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -100,7 +103,7 @@ pub enum NetworkError {
         address: SocketAddr,
         /// The operating system's error.
         #[source]
-        source: std::io::Error,
+        source: io::Error,
     },
     /// The server ended with an error.
     #[error("the gRPC server on {address} failed")]
@@ -211,6 +214,8 @@ impl Default for TcpNetwork {
 
 /// The timeout for opening a TCP connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a connection to a known host waits for a lookup. It is below the timeouts of a fast failover.
+const LOOKUP_WAIT: Duration = Duration::from_millis(50);
 /// How long a client connection with calls in flight may be silent before it sends an HTTP/2 ping. Idle
 /// connections are not pinged.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -297,10 +302,7 @@ async fn dial(
     tls: Option<Dialer>,
     on_progress: OnProgress,
 ) -> Result<TokioIo<Box<dyn Socket>>, BoxError> {
-    let mut tcp = HttpConnector::new();
-    tcp.set_nodelay(true);
-    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    let socket = tcp.oneshot(uri).await?.into_inner();
+    let socket = open_socket(uri).await?;
     let socket: Box<dyn Socket> = match tls {
         Some(dialer) => dialer.connect(socket).await?,
         None => Box::new(socket),
@@ -308,4 +310,26 @@ async fn dial(
     let socket: Box<dyn Socket> =
         Box::new(KeepaliveSocket::new(socket, Remote::Server, move || on_progress()));
     Ok(TokioIo::new(socket))
+}
+
+async fn open_socket(uri: Uri) -> Result<TcpStream, BoxError> {
+    let dns::Resolved { addresses, stale } =
+        dns::resolve(uri.host().unwrap_or_default(), LOOKUP_WAIT).await?;
+    let resolver =
+        tower::service_fn(move |_| std::future::ready(io::Result::Ok(addresses.clone().into_iter())));
+    let mut tcp = HttpConnector::new_with_resolver(resolver);
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    let error = match tcp.oneshot(uri).await {
+        Ok(socket) => return Ok(socket.into_inner()),
+        Err(error) => error,
+    };
+    let cause = std::error::Error::source(&error).and_then(|cause| cause.downcast_ref::<io::Error>());
+    Err(match cause.zip(stale) {
+        // The kind must stay, because a refused connection starts a fast failover.
+        Some((cause, lookup)) => {
+            io::Error::new(cause.kind(), format!("{cause} at the last known address, and {lookup}")).into()
+        }
+        None => error.into(),
+    })
 }

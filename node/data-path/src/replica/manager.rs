@@ -124,6 +124,8 @@ impl ReplicaManager {
         self.context
             .store
             .update_addresses(nodes.map(|record| (NodeId(record.node), record.peer_address.clone())));
+        // Two followers first call each other when their leader has failed, and DNS may have failed with it.
+        cached.registry.nodes.iter().for_each(|record| flotilla_env::dns::prefetch(&record.peer_address));
         let lacks_space =
             self.context.replicas.errors.borrow().values().any(|it| is_out_of_space(&it.reason));
         if lacks_space {
