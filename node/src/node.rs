@@ -21,7 +21,7 @@ use flotilla_node_data::load::LoadTracker;
 use flotilla_node_data::options::{NodeIdentity, NodeOptions};
 use flotilla_node_data::replica::Replicas;
 use flotilla_proto::bootstrap_v1::InitResponse;
-use flotilla_proto::kv_v1::GetStatusResponse;
+use flotilla_proto::kv_v1::{GetStatusResponse, NodeSetup};
 use flotilla_raft_store::{Disk, LogWriterMode, RocksDisk, RocksOptions, Store, StoreOptions};
 use flotilla_server::quota::NodeQuota;
 use flotilla_server::redis_listener::RedisListener;
@@ -240,6 +240,11 @@ impl Node {
             dir,
             exit,
         )
+    }
+
+    /// Returns the channel through which the program that runs the node adds its setup to `GetStatus`.
+    pub fn setup(&self) -> tokio::sync::watch::Sender<Option<NodeSetup>> {
+        self.context.setup.clone()
     }
 
     /// Returns roughly how many transactions the node is coordinating and how many requests wait for locks.

@@ -184,6 +184,14 @@ pub trait FileSystem: Send + Sync + 'static {
     /// Fails if the file cannot be opened or the file system does not support locks.
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>>;
 
+    /// Checks that this process can use `dir`, and everything in it, as a data directory.
+    ///
+    /// # Errors
+    /// Names what would fail later, and the remedy.
+    fn check_data_dir(&self, _dir: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Measures the file system that holds `dir`.
     ///
     /// # Errors
@@ -264,6 +272,10 @@ fn unseen_bytes(dir: &Path, seen: &mut BTreeSet<u64>) -> u64 {
 pub struct OsFileSystem;
 
 impl FileSystem for OsFileSystem {
+    fn check_data_dir(&self, dir: &Path) -> io::Result<()> {
+        crate::dir_check::check(dir)
+    }
+
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>> {
         let mut options = fs::File::options();
         let options = match mode {

@@ -51,6 +51,7 @@ mod blocking;
 mod clock_jump;
 pub mod code_probe;
 mod convert;
+mod dir_check;
 mod disk;
 mod disk_probe;
 mod disk_reads;

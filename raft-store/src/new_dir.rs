@@ -14,9 +14,6 @@ use crate::files::{DirEntry, FileSystem, OpenMode};
 const MARKER_FILE: &str = "flotilla-creating";
 
 /// Checks that `dir`, which has no identity, is empty or was left by an interrupted creation.
-///
-/// `lost+found` and hidden entries such as `.snapshot` are accepted. File systems create them, and a node
-/// never uses such a name.
 pub(crate) fn check_unused(files: &dyn FileSystem, dir: &Path) -> Result<(), StoreError> {
     let entries =
         files.list(dir).map_err(|error| StoreError::io(format!("list {}", dir.display()), error))?;
@@ -31,12 +28,17 @@ pub(crate) fn check_unused(files: &dyn FileSystem, dir: &Path) -> Result<(), Sto
     }
     let is_harmless = |entry: &&DirEntry| match entry.name.as_str() {
         "LOCK" => !entry.is_dir && entry.bytes == 0,
-        name => name == "lost+found" || name.starts_with('.'),
+        name => belongs_to_file_system(name),
     };
     match entries.iter().find(|entry| !is_harmless(entry)) {
         Some(entry) => Err(StoreError::NotEmpty { dir: dir.to_owned(), entry: entry.name.clone() }),
         None => Ok(()),
     }
+}
+
+/// Returns whether `name` is `lost+found` or hidden, like `.snapshot`. A node keeps no data under such names.
+pub(crate) fn belongs_to_file_system(name: &str) -> bool {
+    name == "lost+found" || name.starts_with('.')
 }
 
 /// Durably marks `dir` as being created. [`check_unused`] must have accepted it.

@@ -182,7 +182,7 @@ impl Store {
     /// - [`StoreError::IdentityMismatch`] if it belongs to another cluster or node.
     /// - [`StoreError::UnsupportedFormat`] if it has another format version.
     /// - [`StoreError::LogCorrupted`] or [`StoreError::Corrupt`] if fsynced data is lost or damaged.
-    /// - [`StoreError::Io`] on any other I/O failure.
+    /// - [`StoreError::Io`] if a file in it is not writable, if hard links fail, or on any other I/O failure.
     pub fn open(options: StoreOptions, env: &Environment) -> Result<Arc<Self>, StoreError> {
         let dir = options.dir.clone();
         let failed = |what: &str| {
@@ -195,6 +195,7 @@ impl Store {
         if read_identity(files, &dir)?.is_none() {
             new_dir::check_unused(files, &dir)?;
         }
+        files.check_data_dir(&dir).map_err(failed("use data directory"))?;
         let lock = lock_dir(files, &dir)?;
         let identity = match read_identity(files, &dir)? {
             Some(identity) => check_identity(&dir, identity, &options)?,

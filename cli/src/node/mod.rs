@@ -4,6 +4,7 @@ mod allocator;
 mod limits;
 mod security;
 mod settings;
+mod setup;
 mod systemd;
 
 use std::net::SocketAddr;
@@ -144,7 +145,8 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     let mut signals = ShutdownSignals::listen()?;
     let env = Environment::real().with_credentials(tls.as_ref(), None);
     allocator::watch_memory(options.settings.memory_limit_bytes, env.memory.clone())?;
-    if let Some(tls) = tls {
+    let settings = options.settings.clone();
+    if let Some(tls) = tls.clone() {
         env.spawner.spawn(tls.watch());
     }
     let starting = Box::pin(Node::start(options, env));
@@ -161,6 +163,7 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     systemd::notify_started();
     node.start_disk_watchdog(stall_limit, dir, exit_after_disk_stall)
         .context("cannot start the thread that detects disk stalls")?;
+    setup::watch(settings, tls, node.setup()).context("cannot start the thread that checks the setup")?;
     let result = tokio::select! {
         result = node.stopped() => match result.with_context(|| format!("node {id} stopped")) {
             Ok(()) => Err(exit::failure(format!("node {id} stopped unexpectedly"))),

@@ -202,6 +202,15 @@ impl Tls {
             || loaded.issuers.intermediate_ms.is_some_and(|at_ms| now_ms >= at_ms)
     }
 
+    /// Checks that the files could be loaded now, as they must be at the next start.
+    ///
+    /// # Errors
+    /// Fails in the cases in which loading does.
+    pub fn check_files(&self) -> Result<(), TlsError> {
+        let contents = self.0.source.read()?;
+        if contents == self.loaded().contents { Ok(()) } else { self.0.source.parse(contents).map(drop) }
+    }
+
     /// Reads the files again, and returns whether they have changed. Later calls use new connections.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use flotilla_env::Environment;
+use flotilla_proto::kv_v1::NodeSetup;
 use flotilla_raft_store::{RaftServer, Store};
 use flotilla_server::auth::{Access, Enforcement};
 use flotilla_server::metrics::RequestMetrics;
@@ -84,6 +85,8 @@ pub struct NodeContext {
     pub lock_waiters: LockWaiters,
     /// The requests that this node's replicas have answered.
     pub request_metrics: Arc<RequestMetrics>,
+    /// What the program that runs the node has found out about its setup.
+    pub setup: watch::Sender<Option<NodeSetup>>,
     fatal: watch::Sender<Option<Arc<NodeError>>>,
 }
 
@@ -133,6 +136,7 @@ impl NodeContext {
             lock_waiters: LockWaiters::default(),
             watches: Watches::new(&env.memory, env.failpoints.clone()),
             request_metrics: Arc::default(),
+            setup: watch::Sender::default(),
             fatal: watch::Sender::default(),
             identity,
             options,

@@ -66,6 +66,7 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, drainable: &BTreeSet
             problems.push(problem.on_nodes([node]));
         }
     }
+    problems.extend(misconfigured(view));
     problems.extend(mixed_versions(view));
     problems.extend(upgrade_not_finalized(view));
     problems
@@ -193,6 +194,32 @@ fn upgrade_not_finalized(view: &ClusterView) -> Option<Problem> {
             "run `flotilla ctl finalize` once you are sure that you will not roll the upgrade back",
         )
     })
+}
+
+fn misconfigured(view: &ClusterView) -> Vec<Problem> {
+    let mut errors: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+    let mut settings: BTreeMap<&str, BTreeMap<&str, Vec<u64>>> = BTreeMap::new();
+    for (node, setup) in view.statuses().filter_map(|status| Some((status.node, status.setup.as_ref()?))) {
+        setup.errors.iter().for_each(|error| errors.entry(error).or_default().push(node));
+        for (name, value) in &setup.shared_settings {
+            settings.entry(name).or_default().entry(value).or_default().push(node);
+        }
+    }
+    let unusable = errors.into_iter().map(|(error, nodes)| {
+        let message = format!("on {}: {error}", format::nodes(nodes.iter().copied()));
+        let next_step = "correct that on the host, or the node's next backup or restart will fail";
+        Problem::new(ProblemKind::Misconfigured, message, next_step).on_nodes(nodes)
+    });
+    let differing = settings.into_iter().filter(|(_, values)| values.len() > 1).map(|(name, values)| {
+        let describe = |(value, nodes): (&&str, &Vec<u64>)| {
+            format!("{} {} {value}", format::nodes(nodes.iter().copied()), agree(nodes, "has", "have"))
+        };
+        let described: Vec<String> = values.iter().map(describe).collect();
+        let message = format!("the nodes differ in {name}: {}", described.join("; "));
+        let next_step = "make it the same on every node, and restart the changed nodes one at a time";
+        Problem::new(ProblemKind::Misconfigured, message, next_step).on_nodes(values.into_values().flatten())
+    });
+    unusable.chain(differing).collect()
 }
 
 fn mixed_versions(view: &ClusterView) -> Option<Problem> {

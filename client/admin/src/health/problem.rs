@@ -123,6 +123,8 @@ kinds! {
     ScrubFailed "scrub_failed" Warning true;
     /// A node's certificate expires soon.
     CertificateExpiring "certificate_expiring" Warning true;
+    /// A node cannot use a file that it will need, or the nodes differ in a setting that must be the same.
+    Misconfigured "misconfigured" Warning true;
     /// A user holds nearly all of its share of a resource. Other users are still served.
     ShareExhausted "share_exhausted" Warning true;
     /// One shard alone overloads its group, so no move can relieve that group.

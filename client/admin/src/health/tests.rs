@@ -5,7 +5,7 @@ use flotilla_proto::ctrl_v1::{
 };
 use flotilla_proto::kv_v1::{
     DiskStatus, FreezeProof, GetStatusResponse, GroupStatus, IntentStatus, MemberStatus, MoveProgress,
-    MoveStatus, ReplicaStatus, ScrubStatus, ShardPhase, ShardStatus,
+    MoveStatus, NodeSetup, ReplicaStatus, ScrubStatus, ShardPhase, ShardStatus,
 };
 use flotilla_proto::migration_v1::{BackupSchedule, Backups, GetBackupsResponse, Job};
 
@@ -594,6 +594,24 @@ fn advisory_problems_leave_the_cluster_healthy() {
         (NodeRelayed, "db4:7101: connection refused"),
         (MixedVersions, "node 3 runs 0.2.0"),
         (SchedulerBlocked, "no node"),
+    ];
+    assert!(expect(&view, &expected).is_healthy());
+}
+
+#[test]
+fn unusable_files_and_differing_settings_are_reported_with_their_nodes() {
+    let mut view = cluster(1);
+    let setup = |heartbeat: &str, errors: &[&str]| {
+        let shared_settings = [("--heartbeat".to_owned(), heartbeat.to_owned())].into();
+        Some(NodeSetup { shared_settings, errors: errors.iter().map(ToString::to_string).collect() })
+    };
+    // Node 4 runs a release that reports no setup.
+    (1..=3).for_each(|id| node(&mut view, id).setup = setup("100ms", &[]));
+    expect(&view, &[]);
+    node(&mut view, 2).setup = setup("1s", &["cannot read x"]);
+    let expected = [
+        (Misconfigured, "on node 2: cannot read x"),
+        (Misconfigured, "differ in --heartbeat: nodes 1, 3 have 100ms; node 2 has 1s"),
     ];
     assert!(expect(&view, &expected).is_healthy());
 }

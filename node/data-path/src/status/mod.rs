@@ -22,6 +22,7 @@ use crate::replica::{HostedReplica, ReplicaError};
 impl NodeContext {
     /// Returns the status of the node and all its replicas, or only of the replica of `gid` if given.
     pub fn full_status(&self, gid: Option<u64>) -> GetStatusResponse {
+        let setup = self.setup.borrow().clone();
         GetStatusResponse {
             memory_bytes: flotilla_env::pausable_process::Process::current().resident_bytes().unwrap_or(0),
             cpu_percent: self.cpu.percent(),
@@ -29,6 +30,7 @@ impl NodeContext {
             budgets: crate::limits::by_name(&self.options.settings),
             storage_bytes: self.store.recent_directory_bytes(),
             shares: self.share_usages(),
+            setup,
             memory_critical: self.store.memory().pressure() == Pressure::Critical,
             // Each replica's size may block. One hand-off of the worker thread serves them all, whereas one
             // for each would start dozens of threads.

@@ -4,7 +4,7 @@ use flotilla_proto::ctrl_v1::Registry;
 use flotilla_proto::kv_v1::GetStatusResponse;
 
 /// Hides the texts of errors, which may quote keys and paths. That there is an error stays visible. Also
-/// hides the names of users and of busy keys.
+/// hides the names of users and of busy keys, and the settings of backups.
 pub fn status(report: &mut GetStatusResponse) {
     report.shares.clear();
     report.busy_keys.clear();
@@ -12,7 +12,13 @@ pub fn status(report: &mut GetStatusResponse) {
     let replicas = report.replicas.iter_mut().flat_map(|replica| {
         replica.moves.iter_mut().map(|progress| &mut progress.last_error).chain([&mut replica.last_error])
     });
-    for error in replicas.chain(scrub.map(|scrub| &mut scrub.error)).filter(|error| !error.is_empty()) {
+    let setup = report.setup.iter_mut().flat_map(|setup| {
+        setup.shared_settings.retain(|name, _| !name.to_lowercase().contains("backup"));
+        &mut setup.errors
+    });
+    for error in
+        replicas.chain(setup).chain(scrub.map(|scrub| &mut scrub.error)).filter(|error| !error.is_empty())
+    {
         *error = "an error that only admins can see".to_owned();
     }
 }
@@ -35,7 +41,7 @@ pub fn url(url: &str) -> String {
 #[cfg(test)]
 mod tests {
     use flotilla_proto::ctrl_v1::{Recovery, RefillSource};
-    use flotilla_proto::kv_v1::{BusyKey, DiskStatus, MoveProgress, ReplicaStatus, ScrubStatus};
+    use flotilla_proto::kv_v1::{BusyKey, DiskStatus, MoveProgress, NodeSetup, ReplicaStatus, ScrubStatus};
 
     use super::*;
 
@@ -47,6 +53,10 @@ mod tests {
         let scrub = Some(ScrubStatus { error: secret(), ..Default::default() });
         let mut report = GetStatusResponse {
             replicas: vec![failed, ReplicaStatus::default()],
+            setup: Some(NodeSetup {
+                shared_settings: [("--backup-dirs".to_owned(), secret())].into(),
+                errors: vec![secret()],
+            }),
             busy_keys: vec![BusyKey { key: secret(), ..Default::default() }],
             disk_status: Some(DiskStatus { scrub, ..Default::default() }),
             ..Default::default()

@@ -79,7 +79,9 @@ impl ObjectStoreOptions {
     }
 }
 
-/// The name of the credentials file in the run's directory, which is the nodes' `backup_credentials_dir`.
+/// The nodes' `backup_credentials_dir`, in the run's directory.
+pub(super) const CREDENTIALS_DIR: &str = "credentials";
+/// The name of the credentials file in it.
 const CREDENTIALS_NAME: &str = "store.env";
 
 /// Runs `flotilla` commands against the cluster.
@@ -309,7 +311,7 @@ impl MigrationCli {
 /// Writes the credentials file that the nodes read. Its endpoint is the harness's proxy, because a node in a
 /// namespace can reach only the bridge.
 fn write_credentials(dir: &Path, store: &ObjectStoreOptions, local_addr: SocketAddr) -> Result<PathBuf> {
-    let path = dir.join(CREDENTIALS_NAME);
+    let path = dir.join(CREDENTIALS_DIR).join(CREDENTIALS_NAME);
     let (id, secret) = &store.keys;
     let text = format!(
         "AWS_ACCESS_KEY_ID={id}\nAWS_SECRET_ACCESS_KEY={secret}\nAWS_ENDPOINT_URL=http://{local_addr}\n\

@@ -19,6 +19,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::context::RunContext;
+use super::migrations::CREDENTIALS_DIR;
 use super::recorder::HistoryRecorder;
 use crate::ChaosOptions;
 use crate::faults::FaultClass;
@@ -249,6 +250,7 @@ pub(crate) async fn start_cluster(
     let history_path = options.history_path.clone().unwrap_or_else(|| dir.join("history.jsonl"));
     let recorder = Arc::new(HistoryRecorder::create(&history_path, stopwatch.clone())?);
     recorder.put(HistoryLine::Run(params.run_info(options)));
+    std::fs::create_dir_all(dir.join(CREDENTIALS_DIR))?;
     let nodes = NodeSet::start(&node_set_options(options, params, dir.clone()), network).await?;
     let (status_sender, latest) = watch::channel(ClusterStatus::default());
     let poll_lock = Arc::default();
@@ -304,7 +306,7 @@ pub(crate) async fn start_cluster(
 fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) -> NodeSetOptions {
     let rng = Rng::new(u64::from(std::process::id()) ^ options.seed);
     let mut settings = params.settings.clone();
-    let credentials_dir = std::path::absolute(&dir).unwrap_or_else(|_| dir.clone());
+    let credentials_dir = std::path::absolute(&dir).unwrap_or_else(|_| dir.clone()).join(CREDENTIALS_DIR);
     settings.push(("backup_credentials_dir".to_owned(), format!("{credentials_dir:?}")));
     NodeSetOptions {
         binary: options.binary.clone(),

@@ -36,6 +36,7 @@ mod interop {
 }
 
 mod root {
+    mod host;
     mod memory;
     mod package;
 }

@@ -1,0 +1,108 @@
+#!/usr/bin/env bash
+# The scenarios of host.rs. Usage, in new mount, network and PID namespaces: host.sh NAME FLOTILLA DIR PYTHON
+set -euo pipefail
+scenario=$1 python=$4
+cd "$3"
+# Another user may not be able to reach the build directory.
+touch flotilla
+mount --bind "$2" flotilla
+chmod 755 .
+ip link set lo up
+trap 'tail -n 20 ./*.log >&2' ERR
+set -E
+
+pids=()
+as_user=()
+node_command=(./flotilla node --cluster 0123456789abcdef0123456789abcdef --memory-limit-bytes 256MiB --insecure)
+
+# Starts node $1 on the host name $2. The other arguments are flags.
+start() {
+    "${as_user[@]}" "${node_command[@]}" --node "$1" --dir "node$1" --listen "0.0.0.0:710$1" \
+        --advertise "$2:710$1" "${@:3}" >> "$1.log" 2>&1 &
+    pids[$1]=$!
+}
+
+stop() {
+    kill -s "$1" "${pids[$2]}"
+    wait "${pids[$2]}" || true
+}
+
+# Runs the other arguments until their output matches the pattern $1, for at most a minute.
+expect() {
+    local deadline=$((SECONDS + 60))
+    until { "${@:2}" || true; } > output.log 2>&1 && grep -q -- "$1" output.log; do
+        ((SECONDS < deadline))
+        sleep 0.2
+    done
+}
+
+dns() {
+    # The first name server is silent. The second answers every query for an IPv4 address with 127.0.0.1.
+    "$python" -c '
+import socket
+silent, server = socket.socket(type=socket.SOCK_DGRAM), socket.socket(type=socket.SOCK_DGRAM)
+silent.bind(("127.0.0.2", 53))
+server.bind(("127.0.0.3", 53))
+while True:
+    query, client = server.recvfrom(512)
+    answer = bytes.fromhex("c00c000100010000000000047f000001") if query[-3] == 1 else b""
+    server.sendto(query[:2] + bytes([0x81, 0x80, 0, 1, 0, bool(answer), 0, 0, 0, 0]) + query[12:] + answer, client)
+' &
+    echo 'nameserver 127.0.0.3' > resolv.conf
+    mount --bind resolv.conf /etc/resolv.conf
+    expect 127.0.0.1 getent hosts db1.test
+    local controllers=1=db1.test:7401,2=db2.test:7402,3=db3.test:7403
+    for node in 1 2 3; do start "$node" "db$node.test" --controllers "$controllers"; done
+    ./flotilla --endpoints db1.test:7101 --timeout 60s init --shards 4 --join 1=1,2,3
+    ./flotilla --endpoints db1.test:7101 --timeout 60s put key value
+
+    printf 'nameserver 127.0.0.2\nnameserver 127.0.0.3\noptions timeout:5\n' > resolv.conf
+    ./flotilla --endpoints db1.test:7101,db2.test:7102,db3.test:7103 --timeout 60s status > status.log || true
+    grep -q '4 of 4 served' status.log
+    for command in status 'get key'; do
+        # shellcheck disable=SC2086
+        expect 'DNS lookup of db1.test has had no answer' ./flotilla --endpoints db1.test:7101 --timeout 1s $command
+    done
+
+    # Nodes 1 and 3 get no answers any more, but must reconnect to node 2, which has the names in its /etc/hosts.
+    printf 'nameserver 127.0.0.2\noptions timeout:30\n' > resolv.conf
+    stop KILL 2
+    printf '127.0.0.1 db1.test db2.test db3.test\n' > hosts
+    # shellcheck disable=SC2016
+    as_user=(unshare --mount sh -c 'mount --bind hosts /etc/hosts && exec "$@"' sh)
+    start 2 db2.test --controllers "$controllers"
+    expect '4 of 4 served' "${as_user[@]}" ./flotilla --endpoints db2.test:7102 status
+    expect '^healthy\|: healthy' "${as_user[@]}" ./flotilla --endpoints db2.test:7102 status
+    stop KILL 1
+    "${as_user[@]}" ./flotilla --endpoints db2.test:7102 --timeout 60s put key other
+    stop TERM 3
+}
+
+setup() {
+    local flags=(--controllers "1=127.0.0.1:7401" --backup-dirs "$PWD/backups")
+    local status=(./flotilla --endpoints 127.0.0.1:7101 status)
+    install -d -o 65534 node1 node2
+    mkdir backups credentials
+    as_user=(setpriv --reuid 65534 --regid 65534 --clear-groups)
+    start 1 127.0.0.1 "${flags[@]}"
+    ./flotilla --endpoints 127.0.0.1:7101 --timeout 60s init --shards 1 --join 1=1
+    stop TERM 1
+
+    # This is what a run as root leaves behind, and what the node would start with.
+    local table
+    table=$(find node1/data -name '*.sst' -print -quit)
+    chown 0 "$table"
+    chmod 644 "$table"
+    start 1 127.0.0.1 "${flags[@]}"
+    expect 'user 65534 may not write to .*sst.*chown -R 65534' cat 1.log
+    chown -R 65534 node1
+
+    install -m 600 /dev/null credentials/s3
+    start 1 127.0.0.1 "${flags[@]}" --backup-credentials-dir "$PWD/credentials"
+    start 2 127.0.0.1 "${flags[@]}" --election-max 2s
+    expect 'differ in --election-max: node 2 has 2s; node 1 has 650ms' "${status[@]}"
+    expect 'on nodes 1, 2: cannot write to .*backups of --backup-dirs' "${status[@]}"
+    expect 'on node 1: .*credentials/s3' "${status[@]}"
+}
+
+"$scenario"
