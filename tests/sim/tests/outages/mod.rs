@@ -123,7 +123,8 @@ fn hibernation_and_leader_transfers_delay_no_expiry() {
             for node in &replicas[1..] {
                 client.put_with_ttl("moved", "", SECOND).await.unwrap();
                 client.admin().transfer_leader(GroupId(1), *node).await.unwrap();
-                sleep(SECOND).await;
+                // The two leaders' clocks differ by up to 40 ms.
+                sleep(SECOND * 11 / 10).await;
                 assert!(!exists(&client, "moved").await);
             }
         });

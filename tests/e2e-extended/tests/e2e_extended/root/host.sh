@@ -12,12 +12,12 @@ trap 'tail -n 20 ./*.log >&2' ERR
 set -E
 
 pids=()
-as_user=()
+wrapper=()
 node_command=(./flotilla node --cluster 0123456789abcdef0123456789abcdef --memory-limit-bytes 256MiB --insecure)
 
 # Starts node $1 on the host name $2. The other arguments are flags.
 start() {
-    "${as_user[@]}" "${node_command[@]}" --node "$1" --dir "node$1" --listen "0.0.0.0:710$1" \
+    "${wrapper[@]}" "${node_command[@]}" --node "$1" --dir "node$1" --listen "0.0.0.0:710$1" \
         --advertise "$2:710$1" "${@:3}" >> "$1.log" 2>&1 &
     pids[$1]=$!
 }
@@ -64,17 +64,16 @@ while True:
         expect 'DNS lookup of db1.test has had no answer' ./flotilla --endpoints db1.test:7101 --timeout 1s $command
     done
 
-    # Nodes 1 and 3 get no answers any more, but must reconnect to node 2, which has the names in its /etc/hosts.
-    printf 'nameserver 127.0.0.2\noptions timeout:30\n' > resolv.conf
-    stop KILL 2
+    # Nodes 1 and 3 get no answers any more. They must lead without node 2, and then connect to it again.
+    # Node 2 and the commands have the names in their /etc/hosts.
+    printf 'nameserver 127.0.0.2\noptions timeout:30 attempts:5\n' > resolv.conf
     printf '127.0.0.1 db1.test db2.test db3.test\n' > hosts
     # shellcheck disable=SC2016
-    as_user=(unshare --mount sh -c 'mount --bind hosts /etc/hosts && exec "$@"' sh)
+    wrapper=(unshare --mount sh -c 'mount --bind hosts /etc/hosts && exec "$@"' sh)
+    stop KILL 2
+    "${wrapper[@]}" ./flotilla --endpoints db1.test:7101 --timeout 60s put key other
     start 2 db2.test --controllers "$controllers"
-    expect '4 of 4 served' "${as_user[@]}" ./flotilla --endpoints db2.test:7102 status
-    expect '^healthy\|: healthy' "${as_user[@]}" ./flotilla --endpoints db2.test:7102 status
-    stop KILL 1
-    "${as_user[@]}" ./flotilla --endpoints db2.test:7102 --timeout 60s put key other
+    expect '^healthy' "${wrapper[@]}" ./flotilla --endpoints db2.test:7102 status
     stop TERM 3
 }
 
@@ -83,7 +82,7 @@ setup() {
     local status=(./flotilla --endpoints 127.0.0.1:7101 status)
     install -d -o 65534 node1 node2
     mkdir backups credentials
-    as_user=(setpriv --reuid 65534 --regid 65534 --clear-groups)
+    wrapper=(setpriv --reuid 65534 --regid 65534 --clear-groups)
     start 1 127.0.0.1 "${flags[@]}"
     ./flotilla --endpoints 127.0.0.1:7101 --timeout 60s init --shards 1 --join 1=1
     stop TERM 1
