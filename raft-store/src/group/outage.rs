@@ -46,11 +46,11 @@ pub(super) struct OutageReporter<M: StateMachine> {
 
 impl<M: StateMachine> OutageReporter<M> {
     /// Waits until the state of a leader that was elected after an outage has all acknowledged writes. The
-    /// wait ends a lease after the election, and later entries then repeat the report.
+    /// wait ends with the proposal timeout, and later entries then repeat the report.
     pub async fn wait_for_state(&mut self, peers: &PeerClients) {
         let term = self.raft_state.borrow().term;
         if let Some(outage) = peers.quorum.outage(term).filter(|outage| !outage.has_ended) {
-            let deadline = outage.noticed_at + Duration::from_millis(peers.timings.election_ms_max);
+            let deadline = outage.noticed_at + Duration::from_millis(peers.timings.propose_ms_max);
             let applied =
                 self.raft_state.wait_for(|it| it.role != Role::Leader || it.applied_term >= it.term);
             drop(timeout_at(deadline, applied).await);
