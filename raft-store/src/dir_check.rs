@@ -9,11 +9,13 @@ use rustix::io::Errno;
 /// How deep the check descends. It follows symbolic links, which may form a cycle.
 const DEPTH_MAX: usize = 8;
 
-/// Checks that this process may write everything in `dir`, and can create hard links there.
+/// Checks that this process may write to `dir` and the node's subdirectories, and can create hard links there.
+/// Other programs may keep files of their own in `dir`.
 ///
 /// RocksDB opens the SSTs of another user, but Linux does not let it link them into a checkpoint.
 pub(crate) fn check(dir: &Path) -> io::Result<()> {
     check_access(dir, 0)?;
+    ["log", "data", "migration"].iter().try_for_each(|name| check_access(&dir.join(name), DEPTH_MAX))?;
     let [original, link] = [".flotilla-link-from", ".flotilla-link-to"].map(|name| dir.join(name));
     let linked = fs::File::create(&original).map(|_| fs::hard_link(&original, &link));
     for path in [original, link] {
@@ -31,6 +33,7 @@ pub(crate) fn check(dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Checks `path`, and `depth` levels below it.
 fn check_access(path: &Path, depth: usize) -> io::Result<()> {
     let is_dir = path.is_dir();
     let search = if is_dir { Access::EXEC_OK } else { Access::empty() };
@@ -42,10 +45,10 @@ fn check_access(path: &Path, depth: usize) -> io::Result<()> {
             path.display()
         )));
     }
-    if is_dir && depth < DEPTH_MAX {
+    if is_dir && depth > 0 {
         for entry in fs::read_dir(path).into_iter().flatten().flatten() {
             if !crate::new_dir::belongs_to_file_system(&entry.file_name().to_string_lossy()) {
-                check_access(&entry.path(), depth + 1)?;
+                check_access(&entry.path(), depth - 1)?;
             }
         }
     }

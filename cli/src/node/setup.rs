@@ -80,8 +80,12 @@ fn credentials_names(dir: &Path, errors: &mut Vec<String>) -> Vec<String> {
     });
     let names =
         entries.into_iter().flatten().flatten().map(|it| it.file_name().to_string_lossy().into_owned());
-    // Kubernetes keeps hidden directories in the volume of a Secret.
-    let mut names: Vec<String> = names.filter(|name| !name.starts_with('.')).collect();
+    // Kubernetes keeps hidden entries in the volume of a Secret, which may also hold a cloud's key file.
+    let is_credentials = |name: &String| {
+        let is_key_file = [".json", ".pem", ".crt"].iter().any(|suffix| name.ends_with(suffix));
+        !name.starts_with('.') && !is_key_file && !dir.join(name).is_dir()
+    };
+    let mut names: Vec<String> = names.filter(is_credentials).collect();
     names.sort();
     let load = |name: &String| Credentials::load(Some(&dir.join(name)))?.keyring();
     errors.extend(names.iter().filter_map(|name| load(name).err()).map(|error| error.to_string()));
