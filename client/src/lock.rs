@@ -100,7 +100,7 @@ impl Lock {
 impl Client {
     /// Acquires the lock `key`, and renews it until the result is released or dropped.
     ///
-    /// Waiters get the lock in order of arrival, except after a change of the leader or a move of the shard.
+    /// Waiters get the lock in order of arrival, except after a failover, a shard move or a cutover.
     /// The caller needs read and write permission on the key. Deleting or writing the key breaks the lock.
     ///
     /// # Errors

@@ -80,7 +80,10 @@ impl LockWaiter {
             let call = PollLockCall { waiter: self, account: client.account };
             Box::pin(call_with_retry(client.context(), &call, options)).await?
         } else {
-            let found = client.execute(get).await?;
+            let mut found = client.execute(get).await?;
+            // Each of a gateway's waiters would otherwise keep a large value during its delay.
+            let shorten = |it: Bytes| Bytes::copy_from_slice(&it[..it.len().min(LOCK_HOLDER_BYTES_MAX + 1)]);
+            found.value = found.value.map(shorten);
             let is_turn = found.code() == Code::NoKey;
             let is_last = self.remaining().is_zero();
             if !is_turn && !self.is_holder(&found) {
@@ -163,6 +166,10 @@ impl RetryableRequest for PollLockCall<'_> {
 
     fn describe(&self) -> String {
         format!("locking \"{}\"", display_key(&self.waiter.key))
+    }
+
+    fn key(&self) -> Option<&[u8]> {
+        Some(&self.waiter.key)
     }
 
     async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<Polled> {

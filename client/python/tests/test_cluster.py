@@ -113,6 +113,7 @@ class Cluster(unittest.TestCase):
         with mock.patch.dict(os.environ, FLOTILLA_ENDPOINTS=os.environ["FLOTILLA_ENDPOINTS"].split(",")[0]):
             client = self.enterContext(flotilla.Client.from_env(timeout=60))
         started, turns = set(), []
+        deadline = time.monotonic() + 120
 
         @contextlib.contextmanager
         def http_lock(name):
@@ -124,7 +125,7 @@ class Cluster(unittest.TestCase):
                 self.assertEqual(node.getresponse().status, 204)
 
         def contend(name):
-            while len(turns) < 32:
+            while len(turns) < 32 and time.monotonic() < deadline:
                 with http_lock(name) if name.startswith("http") else client.lock("fair", wait=60):
                     started.add(name)
                     if len(started) == len(names):

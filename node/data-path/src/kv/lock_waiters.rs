@@ -42,7 +42,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, RoutedCommand};
 use super::reply::{denied, invalid, read_refusal, wrong_leader};
-use super::shares::pool_refusal;
 
 /// How long a waiter keeps its place without an open poll.
 const ABSENCE_MAX: Duration = Duration::from_secs(1);
@@ -310,16 +309,20 @@ impl CommandHandler {
         id: &'a LockId,
         holder: &'a [u8],
     ) -> Result<Poll<'a>, Reply> {
-        let charge = |bytes| {
-            let permit = self.context.env.memory.pool(Share::Polls).try_acquire(get.account, bytes);
-            permit
-                .map_err(|exhausted| Reply { gid: id.0.get(), ..pool_refusal(&exhausted, too_many_waiters) })
-        };
-        let poll_memory = charge(REQUEST_BYTES_MIN)?;
-        let place_memory = charge(PLACE_BYTES + id.1.len())?;
-        let (sender, turn) = oneshot::channel();
+        let pool = self.context.env.memory.pool(Share::Polls);
         let waiters = &self.context.lock_waiters;
         let mut queues = waiters.0.lock();
+        // The others wait for a waiter that returns to its place, so it is never refused. New ones leave half
+        // of the memory to watches.
+        let place = queues.get_mut(id).and_then(|queue| queue.find(holder));
+        let is_returning = place.is_some_and(|waiter| waiter.polls.is_empty());
+        if !is_returning && (pool.used() > pool.usable() / 2 || pool.held_by(get.account) > pool.usable() / 4)
+        {
+            return Err(Reply { gid: id.0.get(), ..too_many_waiters() });
+        }
+        let poll_memory = pool.force_acquire(get.account, REQUEST_BYTES_MIN);
+        let place_memory = pool.force_acquire(get.account, PLACE_BYTES + id.1.len());
+        let (sender, turn) = oneshot::channel();
         // The key and the holder are copied, because they share their memory with the whole request.
         let queue = queues.entry((id.0, Bytes::copy_from_slice(&id.1))).or_insert_with_key(|id| {
             let queue = Queue::default();
