@@ -8,8 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use flotilla_client::{
-    CasResult, Client, ClientOptions, Expected, Scan, ScanOptions, ScanRange, ScannedKey, VersionedValue,
-    WriteResult,
+    CasResult, Client, Expected, Scan, ScanOptions, ScanRange, ScannedKey, VersionedValue, WriteResult,
 };
 use flotilla_dump::escape;
 use flotilla_types::limits::VALUE_BYTES_MAX;
@@ -289,7 +288,8 @@ fn ttl_json(ttl: Option<Duration>) -> Value {
 /// Runs `flotilla delete`.
 pub async fn delete(global: &GlobalArgs, args: DeleteArgs) -> Result<()> {
     if args.prefix {
-        let client = connect::for_many_operations(global, ClientOptions::default().lanes).await?;
+        // Someone who clears out a replaced cluster must not delete the keys of its successor.
+        let client = connect::for_admin_operations(global).await?;
         return print_number(
             global,
             "deleted",

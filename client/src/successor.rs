@@ -43,7 +43,7 @@ pub(crate) struct Succession {
 }
 
 /// Keeps the topology of the latest cluster current, and follows each cutover. `env` has the client's
-/// credentials and no relay, so the token goes only to servers whose certificates the client trusts.
+/// credentials and no relay. With TLS, only trusted servers get the token; without, every address does.
 pub(crate) async fn run(mut context: ClientContext, env: Environment, relay: Relay) {
     loop {
         let next = tokio::select! {

@@ -12,6 +12,8 @@ use crate::error::ClientError;
 
 /// The shortest delay between two attempts of a call that waits for the end of a cutover.
 const FENCE_POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
+/// How long a call waits for the successor to be pushed, before it asks the controller.
+const PUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<'a> RetryState<'a> {
     /// Returns the context of the cluster that gets the next attempt.
@@ -70,7 +72,10 @@ impl<'a> RetryState<'a> {
             None => "a cutover has fenced the cluster and is not done; see `flotilla status`".to_owned(),
         };
         // The node that pushes the topology may be cut off from the controller.
-        self.context.topology.refresh_needed.notify_one();
+        let is_named = view.registry.fence.iter().any(|fence| !fence.endpoints.is_empty());
+        if !is_named && self.started.elapsed() >= PUSH_TIMEOUT {
+            self.context.topology.refresh_needed.notify_one();
+        }
         self.on_response(target, last_error.clone(), GroupHealth::Working);
         if self.wait_for_thaw(FENCE_POLL_INTERVAL_MIN) {
             return None;

@@ -224,6 +224,12 @@ enum Step {
     Return(WatchItem),
 }
 
+/// Returns the resets for a change of the cluster. A consumer may have stored the `old` cluster's shards.
+fn resets(old: impl Iterator<Item = ShardId>, new: &[ShardId]) -> VecDeque<Step> {
+    let shards: BTreeSet<ShardId> = old.chain(new.iter().copied()).collect();
+    shards.into_iter().map(|shard| Step::Return(WatchItem::Reset { shard })).collect()
+}
+
 impl Watch {
     async fn open(
         client: &Client,
@@ -267,7 +273,7 @@ impl Watch {
                         .to_owned();
                     return Err(ClientError::Compacted { detail });
                 }
-                steps.extend(shards.iter().map(|shard| Step::Return(WatchItem::Reset { shard: *shard })));
+                steps = resets(from.iter().flat_map(|from| from.positions().into_keys()), &shards);
             }
             let positions = match resumed {
                 Some(from) => from.positions(),
@@ -331,8 +337,8 @@ impl Watch {
         let shards = options.range.shards(registry.shards);
         self.shards = registry.shards;
         self.cursor = WatchCursor::new(&registry, &shards);
+        self.steps = resets(self.feeds.keys().copied(), &shards);
         self.feeds = shards.iter().map(|shard| (*shard, Feed::unlisted(None))).collect();
-        self.steps = shards.iter().map(|shard| Step::Return(WatchItem::Reset { shard: *shard })).collect();
         self.reset_shards.clear();
         self.is_resumable = false;
         self.is_listing = true;
