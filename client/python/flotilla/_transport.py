@@ -29,6 +29,8 @@ BACKOFF_SECONDS_MAX = 0.5
 PROBE_POLL_SECONDS = 0.02
 # One node gets this part of a call's time, so that a node that hangs leaves time for others.
 ATTEMPT_SHARE = 1 / 3
+# A fence that lasts longer needs an operator, or is that of a release that names no successor.
+FENCED_SECONDS_MAX = 120
 
 TRANSIENT_REASONS = {"FENCED", "NOT_INITIALIZED", "OVERLOADED", "READ_ONLY", "SHUTTING_DOWN", "UNAVAILABLE"}
 DENIAL_REASONS = {"PERMISSION_DENIED", "UNAUTHENTICATED"}
@@ -96,6 +98,9 @@ class Transport:
         self.timeout = timeout
         self.endpoints = [Endpoint(address, tls, self.options) for address in addresses]
         self.current = random.choice(self.endpoints)
+        # The latest successor's addresses, and whether one of them has answered a call.
+        self.successor: Sequence[str] = ()
+        self.has_arrived = False
         self.is_closed = False
         self.mutex = threading.Lock()
 
@@ -109,6 +114,8 @@ class Transport:
     def follow(self, fenced: Endpoint, successor: Sequence[str]) -> None:
         """Adds the addresses that `fenced` has named. The old ones remain, because one may be a load balancer."""
         with self.mutex:
+            if successor != self.successor:
+                self.successor, self.has_arrived = successor, False
             known = {endpoint.address for endpoint in self.endpoints}
             added = [address for address in successor if address not in known and not self.is_closed]
             for endpoint in self.endpoints if added else [fenced]:
@@ -117,6 +124,11 @@ class Transport:
                 endpoint = Endpoint(address, self.tls, self.options)
                 endpoint.needs_probe = endpoint.is_in_cutover = True
                 self.endpoints.append(endpoint)
+
+    def on_success(self, endpoint: Endpoint) -> None:
+        endpoint.is_in_cutover = False
+        if endpoint.address in self.successor:
+            self.has_arrived = True
 
     def fail_over(self, failed: Endpoint) -> Endpoint | None:
         """Makes the next usable endpoint the current one and returns it, if there is one."""
@@ -129,7 +141,9 @@ class Transport:
                     for endpoint in self.endpoints:
                         endpoint.connect(self.tls)
             start = self.endpoints.index(failed) + 1
-            usable = [endpoint for endpoint in self.endpoints[start:] + self.endpoints[:start] if endpoint.is_usable()]
+            rotated = self.endpoints[start:] + self.endpoints[:start]
+            # The old addresses may serve an unrelated cluster one day, which must get no write and no token.
+            usable = [it for it in rotated if (not self.has_arrived or it.address in self.successor) and it.is_usable()]
             if not usable:
                 return None
             self.current = usable[0]
@@ -196,7 +210,7 @@ class Attempts:
 
     def call(self, method: str, request: object, timeout: float | None) -> Any:
         response = self.send(method, request, timeout)
-        self.endpoint.is_in_cutover = False
+        self.transport.on_success(self.endpoint)
         return response
 
     def back_off_or_raise(self, error: grpc.RpcError, *, may_repeat_write: bool = True) -> None:
@@ -204,6 +218,8 @@ class Attempts:
         reason = self.record(error)
         if self.deadline is None:
             self.deadline = time.monotonic() + self.transport.timeout
+        if reason == "FENCED":
+            self.deadline = min(self.deadline, time.monotonic() + max(FENCED_SECONDS_MAX, self.transport.timeout))
         delay = next(self.delays)
         while True:
             usable = self.transport.fail_over(self.endpoint)
@@ -281,7 +297,7 @@ class Stream(Generic[R]):
                     self.call = self.attempts.send(self.method, self.request, None)
             try:
                 response = next(self.call, None)
-                self.attempts.endpoint.is_in_cutover = False
+                self.transport.on_success(self.attempts.endpoint)
                 return cast(R | None, response)
             except grpc.RpcError as error:
                 with self.mutex:
