@@ -93,6 +93,8 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 const LOAD_BALANCER_DELAY: Duration = Duration::from_secs(10);
 /// How long such a connection waits first, so that a few retries outlast the load balancer's delay.
 const FENCED_CLOSE_DELAY: Duration = Duration::from_secs(2);
+/// The delay of a later refusal, so that a client without a backoff does not reconnect in a busy loop.
+const FENCED_REFUSAL_DELAY: Duration = Duration::from_millis(250);
 const FENCED: &str = "CLUSTERDOWN this cluster is fenced by a cutover and runs no commands: connect to the \
                       cluster that replaces it, or see `flotilla status`";
 
@@ -173,7 +175,10 @@ impl RedisServer {
         let killed = state.killed();
         match quota.fence().age() {
             Some(age) if age < LOAD_BALANCER_DELAY => sleep(FENCED_CLOSE_DELAY).await,
-            Some(_) => state.refusal = Some(FENCED.to_owned()),
+            Some(_) => {
+                sleep(FENCED_REFUSAL_DELAY).await;
+                state.refusal = Some(FENCED.to_owned());
+            }
             None => {}
         }
         {
