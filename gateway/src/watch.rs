@@ -106,7 +106,7 @@ impl Gateway {
         watcher.record_source();
         let mut first = vec![watcher.response(Vec::new())];
         // A cursor from another cluster also causes a list, and that cluster may have had more shards.
-        if watcher.is_listing() {
+        if request.list && watcher.cursor.is_none() {
             first.push(watcher.response(vec![marker(Kind::ResetAll)]));
         }
         let (sender, mut queue) = mpsc::channel(1);
