@@ -9,8 +9,8 @@ use rustix::io::Errno;
 /// How deep the check descends. It follows symbolic links, which may form a cycle.
 const DEPTH_MAX: usize = 8;
 
-/// Checks that this process may write to `dir` and the node's subdirectories, and can create hard links there.
-/// Other programs may keep files of their own in `dir`.
+/// Checks that this process may write to `dir` and the node's subdirectories, and can create hard links
+/// there. Other programs may keep files of their own in `dir`.
 ///
 /// RocksDB opens the SSTs of another user, but Linux does not let it link them into a checkpoint.
 pub(crate) fn check(dir: &Path) -> io::Result<()> {

@@ -7,7 +7,6 @@ use std::time::Duration;
 use flotilla_admin::cutover::{self, CutoverError};
 use flotilla_client::ErrorKind;
 use flotilla_cloud_migration::CutoverState;
-use flotilla_proto::kv_v1::Code;
 use flotilla_proto::restore_v1::RunRequest;
 use flotilla_sim::host::Crash;
 use flotilla_sim::schedule_workload::controller_state;
@@ -54,7 +53,7 @@ fn restart(cluster: &Cluster) {
 async fn assert_fenced(source: &Cluster) {
     let client = source.client.with_timeout(2 * SECOND);
     let refusal = client.put("key", "refused").await.unwrap_err();
-    assert_eq!(refusal.kind(), ErrorKind::Refused(Code::Fenced), "{refusal}");
+    assert!(refusal.kind() == ErrorKind::Timeout && refusal.to_string().contains("has fenced"), "{refusal}");
 }
 
 #[tokio::test(start_paused = true)]

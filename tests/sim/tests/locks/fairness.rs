@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flotilla_admin::users;
 use flotilla_client::access::{Change, Grant, Permission};
-use flotilla_client::{Client, ClientOptions, ErrorKind, GroupId, ShardId};
+use flotilla_client::{Client, ClientOptions, ErrorKind, GroupId, ScanRange, ShardId, WatchOptions};
 use flotilla_env::Environment;
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::freeze_v1::freeze_request::Step;
@@ -183,6 +183,32 @@ fn waiter_that_leaves_does_not_delay_the_others_and_one_that_hangs_only_briefly(
             _ = join_all((0..10).map(|_| Box::pin(first.lock(KEY, options(None))))) => panic!("they are cut off"),
             () = turns.assert_order(&world, &[1, 2], 2 * SECOND, hang) => {}
         }
+    });
+}
+
+#[test]
+fn more_waiters_than_fit_in_memory_delay_neither_the_first_nor_a_watch() {
+    simulate(async |world, client| {
+        let token = client.try_lock(KEY, "me", HOUR).await.unwrap();
+        let crowd = connect(&world, 2).await;
+        let others = async {
+            sleep(SECOND).await;
+            join_all((0..8000).map(|_| Box::pin(crowd.lock(KEY, options(None))))).await
+        };
+        let watch_and_release = async {
+            sleep(4 * SECOND).await;
+            let mut watch = client.watch(ScanRange::All, WatchOptions::default()).await.unwrap();
+            let put = async {
+                sleep(STEP).await;
+                client.put("watched", "").await.unwrap();
+            };
+            let (event, ()) = tokio::join!(biased; timeout(STEP + HAND_OVER, watch.next()), put);
+            event.expect("the watch is served at once").unwrap();
+            release_after(&client, token, Duration::ZERO).await
+        };
+        let turns = Turns::default();
+        let first = turns.assert_order(&world, &[1], HAND_OVER, watch_and_release);
+        futures::future::select(Box::pin(first), Box::pin(others)).await;
     });
 }
 
