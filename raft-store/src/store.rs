@@ -191,11 +191,12 @@ impl Store {
         };
         let files = options.disk.files();
         create_dir_durably(files, &dir).map_err(failed("create data directory"))?;
+        let check_usable = || files.check_data_dir(&dir).map_err(failed("use data directory"));
         // Check before locking, so that not even the lock file is left in a foreign directory.
-        if read_identity(files, &dir)?.is_none() {
+        if read_identity(files, &dir).map_err(|error| check_usable().err().unwrap_or(error))?.is_none() {
             new_dir::check_unused(files, &dir)?;
         }
-        files.check_data_dir(&dir).map_err(failed("use data directory"))?;
+        check_usable()?;
         let lock = lock_dir(files, &dir)?;
         let identity = match read_identity(files, &dir)? {
             Some(identity) => check_identity(&dir, identity, &options)?,
