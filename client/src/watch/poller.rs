@@ -329,13 +329,17 @@ impl Poller {
                 self.failures.remove(&shard);
                 Ok(Some(page))
             }
-            Err(error) if error.is_retryable() => {
+            Err(mut error) if error.is_retryable() => {
                 tracing::debug!(%error, "a request of a watch failed; retrying");
                 if let RequestKind::Page(shard) = kind {
                     self.pages_since_poll.insert(gid, PAGES_PER_POLL_MAX);
                     shards = vec![shard];
                 }
-                self.back_off(&shards, elapsed).map_or(Ok(None), |_| Err(error))
+                let Some((_, total)) = self.back_off(&shards, elapsed) else { return Ok(None) };
+                if let ClientError::Timeout { after, .. } = &mut error {
+                    *after = total;
+                }
+                Err(error)
             }
             Err(error) => Err(error),
         }
