@@ -7,7 +7,7 @@
 //!
 //! The driver opens the target in one of three ways, beginning while the faults last. After a restore or
 //! a promotion, the target must hold exactly the keys of its point. After a cutover, the clients go on in the
-//! target by themselves ([`followed`]), the source must accept no write, and the source's last writes must
+//! target by themselves (`followed`), the source must accept no write, and the source's last writes must
 //! have no effect when sent to the target.
 //! Otherwise the healed source must add points, and must stop archiving when its schedule is removed.
 //!
