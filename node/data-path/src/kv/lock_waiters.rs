@@ -9,10 +9,10 @@
 //! | State | When | The later waiters |
 //! |---|---|---|
 //! | polling | it has an open poll | wait for it |
-//! | expected | it is between two polls of one wait, or has its turn | wait for it, for [`ABSENCE_MAX`] |
+//! | expected | it is between two polls of one wait, or has its turn | wait for it, for `ABSENCE_MAX` |
 //! | gone | its wait has ended or was cancelled | pass it |
 //!
-//! A waiter that is gone keeps its place for [`ABSENCE_MAX`] too, so a caller can repeat a wait. If the
+//! A waiter that is gone keeps its place for `ABSENCE_MAX` too, so a caller can repeat a wait. If the
 //! others waited for it, callers that keep timing out could leave a free lock unused for ever.
 //!
 //! Each queue has a task, which reads the key after each apply and when it is due to expire. A release passes
