@@ -28,8 +28,8 @@ impl ShardKv {
 
     /// Returns the refusal for clients if the group is fenced.
     pub(crate) fn fenced_reply(&self) -> Option<Reply> {
-        let message = "this cluster is fenced by a cutover and serves no reads or writes; connect to the \
-                       cluster that replaces it, or see `flotilla status`";
+        let message = "this cluster is fenced by a cutover and serves no reads or writes; retry, and see \
+                       `flotilla status` for the cluster that replaces it";
         self.is_fenced().then(|| self.with_gid(Reply::refused(Code::Fenced, message)))
     }
 

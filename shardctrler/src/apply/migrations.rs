@@ -111,8 +111,8 @@ pub(super) fn check_not_fenced(state: &ShardCtrler) -> Result<(), Refusal> {
     if !state.backups.cutover_state().needs_fence() {
         return Ok(());
     }
-    let message = "this cluster is fenced by a cutover; connect to the cluster that replaces it, or see \
-                   `flotilla status`";
+    let message = "this cluster is fenced by a cutover; see `flotilla status` for its progress and \
+                   for the cluster that replaces it";
     Err(Refusal::new(Code::Fenced, message))
 }
 
