@@ -8,8 +8,9 @@ use flotilla_env::net::{ConnectionClass, GrpcService, Network};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::identity::{BOOTSTRAP_METADATA, format_bootstrap_id, with_identity};
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
+use flotilla_proto::kv_v1::txn_service_client::TxnServiceClient;
 use flotilla_types::ClusterId;
-use flotilla_types::limits::MESSAGE_BYTES_MAX;
+use flotilla_types::limits::{LARGE_COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tokio::time::Instant;
 
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
@@ -51,6 +52,14 @@ impl Connections {
     pub fn kv(&self, address: &str) -> Result<KvClient, EndpointError> {
         let client = ShardKvServiceClient::new(self.service(address)?);
         Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// Returns a client for the large transactions of a gateway.
+    pub fn large_txns(&self, address: &str) -> Result<TxnServiceClient<GrpcService>, EndpointError> {
+        let client = TxnServiceClient::new(self.service(address)?);
+        Ok(client
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(LARGE_COMMAND_BYTES_MAX))
     }
 
     /// Returns a client for the controller service at `address`.

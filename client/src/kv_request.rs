@@ -5,14 +5,18 @@ use std::time::Duration;
 
 use flotilla_env::progress;
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Holder, IdempotencyKey, Op, Reply, WriteId};
+use flotilla_proto::kv_v1::{
+    Code, CommandRequest, Consistency, Holder, IdempotencyKey, LargeCommandRequest, Op, Reply, WriteId,
+};
 use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::shares::Account;
+use tokio::time::Instant;
 
 use crate::attempt::{AttemptOutcome, classify_reply};
 use crate::clock::SessionClock;
 use crate::context::ClientContext;
 use crate::endpoint_error::EndpointError;
+use crate::failover::rpc_to_leader;
 use crate::retry::AttemptTarget;
 use crate::retry_loop::RetryableRequest;
 use crate::txn::applied_ops;
@@ -81,6 +85,16 @@ impl CommandCall<'_> {
             holder: self.holder,
             scan: None,
         };
+        if self.op.large_txn().is_some() {
+            return Box::pin(async {
+                let mut client = context.connections.large_txns(&target.address)?;
+                let request = LargeCommandRequest { command: request(Instant::now()) };
+                let call = client.large_command(context.connections.streaming_request(request));
+                // The default has no code, which stands for an unknown outcome.
+                Ok(rpc_to_leader(context, target, call).await?.reply.unwrap_or_default())
+            })
+            .await;
+        }
         context.stream(&target.address)?.call(context, target, request).await
     }
 

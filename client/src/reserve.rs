@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_proto::kv_v1::{Contender, Holder, ReserveRequest, ReserveResponse};
-use flotilla_types::limits::OTHER_USER_WAIT_MAX;
+use flotilla_types::limits::{OTHER_USER_WAIT_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX};
 use flotilla_types::{Bytes, ShardId};
 use futures::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
@@ -116,8 +116,8 @@ impl Reserver {
         self.holder
     }
 
-    /// Reserves those of `keys` that it can get before `deadline`, with one request to each group. The
-    /// requests take their lease and their flags from `terms`.
+    /// Reserves those of `keys` that it can get before `deadline`, with one request to each group, unless
+    /// they do not fit into one. The requests take their lease and their flags from `terms`.
     pub fn reserve(&self, keys: Vec<Bytes>, terms: ReserveRequest, deadline: Instant) -> BoxFuture<'_, ()> {
         if !terms.may_write && !keys.is_empty() {
             self.uses_quota_since.lock().get_or_insert_with(Instant::now);
@@ -125,7 +125,8 @@ impl Reserver {
         Box::pin(async move {
             let send =
                 |keys: Vec<Bytes>| ReserveCall { reserver: self, keys, terms: terms.clone() }.send(deadline);
-            let calls: Vec<_> = self.client.split_by_group(keys, |key| key).into_iter().map(send).collect();
+            let parts = self.client.split_by_group(keys, |key| key);
+            let calls: Vec<_> = parts.into_iter().flat_map(into_requests).map(send).collect();
             let omitted = join_all(calls).await;
             // Each moving shard gets a request of its own, from whose redirect the client learns its group.
             let calls: Vec<_> = omitted.into_iter().flat_map(BTreeMap::into_values).map(send).collect();
@@ -197,6 +198,13 @@ impl Client {
         }
         parts.into_values().collect()
     }
+}
+
+/// Splits the keys of one group into those of each request.
+fn into_requests(keys: Vec<Bytes>) -> Vec<Vec<Bytes>> {
+    let longest = keys.iter().map(Bytes::len).fold(1, usize::max);
+    let count = (TXN_BYTES_MAX / longest).clamp(1, TXN_KEYS_MAX);
+    if keys.len() <= count { vec![keys] } else { keys.chunks(count).map(<[Bytes]>::to_vec).collect() }
 }
 
 /// The `Reserve` RPC for the keys of one group.

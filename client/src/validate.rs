@@ -5,7 +5,7 @@ use std::time::Duration;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{Compare, IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey, Op, Txn};
-use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
+use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
 
 use crate::error::ClientError;
 
@@ -78,14 +78,16 @@ pub(crate) fn validate_bound(subject: &str, bound: &[u8]) -> Result<(), ClientEr
 
 fn validate_txn(txn: &Txn) -> Result<(), ClientError> {
     let len = txn.op_count();
-    if !(1..=TXN_OPS_MAX).contains(&len) {
+    let limits = txn.limits();
+    let max = limits.ops();
+    if !(1..=max).contains(&len) {
         return Err(invalid(format!(
-            "the transaction has {len} comparisons and operations: it must have 1 to {TXN_OPS_MAX}"
+            "the transaction has {len} comparisons and operations: it must have 1 to {max}"
         )));
     }
     let sizes = txn.compares.iter().map(validate_compare).chain(txn.ops().map(validate_branch_op));
     let bytes = sizes.sum::<Result<usize, _>>()?;
-    if bytes > TXN_BYTES_MAX { Err(too_large("transaction", bytes, TXN_BYTES_MAX)) } else { Ok(()) }
+    if bytes > limits.bytes { Err(too_large("transaction", bytes, limits.bytes)) } else { Ok(()) }
 }
 
 /// Checks a comparison and returns the total size of its key and value.

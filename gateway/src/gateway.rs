@@ -13,7 +13,7 @@ use flotilla_proto::ctrl_v1::Fence;
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::RequestMetrics;
 use flotilla_server::quota::NodeQuota;
-use flotilla_types::limits::VALUE_BYTES_MAX;
+use flotilla_types::limits::{TxnLimits, VALUE_BYTES_MAX};
 use flotilla_types::shares::Account;
 use flotilla_types::{ClusterId, NodeId};
 use futures::stream::{BoxStream, StreamExt};
@@ -188,6 +188,12 @@ impl Gateway {
     /// Returns the node's cached topology.
     pub fn topology(&self) -> TopologyView {
         self.0.topology.borrow().clone()
+    }
+
+    /// Returns the limits of a transaction in [`Self::execute`], which follow from the node's memory limit and
+    /// the cluster version. The gRPC and HTTP APIs keep to [`TxnLimits::PUBLIC`].
+    pub fn txn_limits(&self) -> TxnLimits {
+        TxnLimits::of_node(self.0.env.memory.limit_bytes(), self.0.topology.borrow().config.cluster_version)
     }
 
     /// Returns the node's cached topology and every later one. Its `registry.fence` says whether a cutover

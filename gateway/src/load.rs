@@ -8,6 +8,7 @@ use bytes::Bytes;
 use flotilla_client::{Client, Op, Reply, Reserver};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Get, Holder, ReserveRequest, Txn};
+use flotilla_types::limits::TXN_KEYS_MAX;
 use flotilla_types::shares::Account;
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::time::Instant;
@@ -103,7 +104,7 @@ impl Gateway {
     }
 
     /// Reads `keys`, each of which comes with a tag, with one request to each group. Each item of the stream
-    /// is one atomic read. A group whose values are too large for one transaction yields several.
+    /// is one atomic read. A group with too many keys or bytes for one transaction yields several.
     pub fn load<'a, T: Send + 'a>(&'a self, call: &'a Call, keys: Vec<(Bytes, T)>) -> Reads<'a, T> {
         let parts = self.large_client().split_by_group(keys, |item| &item.0);
         let reads: Vec<_> = parts.into_iter().map(|part| self.load_from_group(call, part)).collect();
@@ -116,7 +117,7 @@ impl Gateway {
     fn load_from_group<'a, T: Send + 'a>(&'a self, call: &'a Call, keys: Vec<(Bytes, T)>) -> Reads<'a, T> {
         let read_next = move |(mut rest, mut count): (Vec<(Bytes, T)>, usize)| async move {
             while !rest.is_empty() {
-                count = count.min(rest.len());
+                count = count.min(rest.len()).min(TXN_KEYS_MAX);
                 let start = rest.len() - count;
                 let keys: Vec<Bytes> = rest[start..].iter().map(|item| item.0.clone()).collect();
                 match Box::pin(self.read_atomically(call, keys)).await {

@@ -2,13 +2,18 @@
 
 use bytes::Bytes;
 use flotilla_client::{Client, ClientError, Code, ErrorKind, Op, ReadResult, Reply};
+use flotilla_env::blocking::poll_blocking_if;
+use flotilla_env::failpoints::failpoint;
 use flotilla_env::memory::Share;
+use flotilla_env::progress;
 use flotilla_env::resource::Permit;
+use flotilla_proto::kv_v1::Txn;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::v1;
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::{ReadPath, Work};
 use flotilla_types::keys::{RESERVED_MESSAGE, is_reserved};
+use flotilla_types::limits::TxnLimits;
 use tokio::time::Instant;
 
 use crate::call::Call;
@@ -20,6 +25,9 @@ use crate::translate::{Operation, txn_op};
 /// block the writes to others. The request still counts against its connection. Under memory pressure it
 /// keeps the part.
 const WRITE_PERMIT_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(2);
+
+/// The operations from which a transaction is sent again as a large one if its stored values are too large.
+const MANY_OPS: usize = 1024;
 
 /// What a read does if its connection has no memory for the reply within a second.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -213,25 +221,70 @@ impl Gateway {
             return Err(Error::invalid(RESERVED_MESSAGE));
         }
         call.caller.check_op(&op)?;
-        self.execute(call, op, idempotency_key, Memory::Required).await
+        self.send(call, op, idempotency_key, Memory::Required).await
     }
 
-    /// Executes a write or a transaction. The caller must check the user's permissions.
+    /// Executes a write, or a transaction within [`Self::txn_limits`]. The caller must check the user's
+    /// permissions.
     ///
     /// # Errors
     /// Fails without an effect, unless [`Error::is_outcome_unknown`] is true.
     pub async fn execute(
         &self,
         call: &Call,
+        mut op: Op,
+        idempotency_key: String,
+        memory: Memory,
+    ) -> Result<Reply, Error> {
+        let retry = match &mut op.kind {
+            Some(Kind::Txn(txn)) => self.mark_if_large(txn)?,
+            _ => None,
+        };
+        match (self.send(call, op, idempotency_key.clone(), memory).await, retry) {
+            (Err(error), Some(txn)) if error.reason == Reason::TooLarge => {
+                Box::pin(self.send(call, Op { kind: Some(Kind::Txn(txn)) }, idempotency_key, memory)).await
+            }
+            (result, _) => result,
+        }
+    }
+
+    /// Marks `txn` as large if it exceeds the public limits. Returns a large copy instead if only a leader can
+    /// tell, from the stored values.
+    fn mark_if_large(&self, txn: &mut Txn) -> Result<Option<Txn>, Error> {
+        let limits = self.txn_limits();
+        let may_be_large = limits != TxnLimits::PUBLIC;
+        let is_large = txn.excess(TxnLimits::PUBLIC).is_some();
+        if is_large && let Some(excess) = txn.excess(limits) {
+            let next_step = match may_be_large {
+                true => "raise --memory-limit-bytes on every node",
+                false => "upgrade every node and run `flotilla ctl finalize`, which raises the limit",
+            };
+            return Err(Error::new(Reason::TooLarge, format!("{excess}: split it, or {next_step}")));
+        }
+        let large_bytes_max = u32::try_from(limits.bytes).unwrap_or(u32::MAX);
+        if is_large || may_be_large && self.env().failpoints.fires(failpoint::LARGE_TXN) {
+            txn.large_bytes_max = large_bytes_max;
+            return Ok(None);
+        }
+        let may_touch_much = may_be_large && txn.op_count() >= MANY_OPS && !txn.ops().any(Op::is_read_only);
+        Ok(may_touch_much.then(|| Txn { large_bytes_max, ..txn.clone() }))
+    }
+
+    /// Like [`Self::execute`], but leaves the limits of a transaction as they are.
+    pub(crate) async fn send(
+        &self,
+        call: &Call,
         op: Op,
         idempotency_key: String,
         memory: Memory,
     ) -> Result<Reply, Error> {
-        let deadline = call.deadline();
+        let bytes = op.footprint();
+        let is_large = op.large_txn().is_some();
+        // A large transaction may have to wait for others, and to be sent several times.
+        let deadline = call.deadline() + progress::allowance(if is_large { bytes as u64 } else { 0 });
         let _in_flight = self.begin_on_keys(deadline).await?;
         let is_get = |op: &Op| matches!(op.kind, Some(Kind::Get(_)));
         let reads = matches!(&op.kind, Some(Kind::Txn(txn)) if txn.ops().any(is_get));
-        let bytes = op.footprint();
         let (work, size) = if bytes > SMALL_BYTES_MAX {
             (Work::GatewayLarge, Size::Large)
         } else if reads {
@@ -255,7 +308,8 @@ impl Gateway {
         if !idempotency_key.is_empty() {
             client = client.with_idempotency_key_of(call.caller.name(), idempotency_key);
         }
-        let mut reply = std::pin::pin!(client.execute(op));
+        let reply = std::pin::pin!(client.execute(op));
+        let mut reply = poll_blocking_if(is_large, reply);
         while copy.is_some() {
             if let Ok(reply) = tokio::time::timeout(WRITE_PERMIT_TIME_MAX, &mut reply).await {
                 return Ok(reply?);

@@ -7,19 +7,24 @@
 //! An empty element of a repeated field takes two bytes on the wire and a whole struct in memory, so a
 //! request within the size limit could decode to gigabytes before any handler counts its elements.
 
+use std::any::TypeId;
 use std::marker::PhantomData;
 
 use bytes::{Buf, Bytes};
+use flotilla_types::limits::TxnLimits;
 use prost::Message;
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
+use crate::kv_v1::{LargeCommandRequest, TxnStepsRequest};
 use crate::schema::{self, RpcMessage};
 use crate::v1::ErrorReason;
 
 /// The maximum number of fields in a request, at any depth. The largest transaction has five for each of its
 /// 32,768 operations, and may share its message with small ones.
 const REQUEST_FIELDS_MAX: usize = 256 * 1024;
+/// The same for the requests of `TxnService`, which carry large transactions and which only nodes may send.
+const LARGE_REQUEST_FIELDS_MAX: usize = 8 * TxnLimits::LARGE.ops();
 
 /// A codec that encodes `T` and decodes `U`. It also serves as its own [`Encoder`] and [`Decoder`].
 pub(crate) struct ReservingCodec<T, U>(PhantomData<(T, U)>);
@@ -57,13 +62,16 @@ impl<T, U: RpcMessage> Decoder for ReservingCodec<T, U> {
 /// Decodes a message, and refuses a request that has unknown or too many fields.
 pub(crate) fn decode<U: RpcMessage>(buffer: &mut impl Buf) -> Result<U, Status> {
     let encoded = buffer.copy_to_bytes(buffer.remaining());
+    let may_be_large = [TypeId::of::<LargeCommandRequest>(), TypeId::of::<TxnStepsRequest>()];
+    let fields_max =
+        if may_be_large.contains(&TypeId::of::<U>()) { LARGE_REQUEST_FIELDS_MAX } else { REQUEST_FIELDS_MAX };
     // A field takes two steps: its tag, and its value or length.
-    let steps = if U::SCHEMA.is_some() { 2 * REQUEST_FIELDS_MAX + 1 } else { usize::MAX };
+    let steps = if U::SCHEMA.is_some() { 2 * fields_max + 1 } else { usize::MAX };
     let mut limited = StepLimit { buffer: encoded.clone(), steps };
     let message = U::decode(&mut limited);
     if limited.steps == 0 {
         return Err(refusal(format!(
-            "the request has more than the limit of {REQUEST_FIELDS_MAX} fields: send several requests"
+            "the request has more than the limit of {fields_max} fields: send several requests"
         )));
     }
     let mut message = message.map_err(|error| Status::internal(error.to_string()))?;

@@ -47,7 +47,6 @@
 //! * A failed write to the shared log stops every replica of the node ([`Store::is_poisoned`]), unless it
 //!   only lacked space.
 
-mod blocking;
 mod clock_jump;
 pub mod code_probe;
 mod convert;
@@ -82,12 +81,13 @@ mod store;
 pub mod test_machine;
 mod transport;
 
-pub use blocking::blocking;
 pub use disk::{Disk, RocksDisk, RocksOptions};
 pub use error::{LeaderInfo, MembershipError, ProposeError, ReadError, StoreError, is_out_of_space};
 pub use files::{
     DirEntry, File, FileLock, FileSystem, FileSystemSpace, OpenMode, OsFileSystem, write_durably,
 };
+use flotilla_env::blocking;
+pub use flotilla_env::blocking::blocking;
 pub use group::force::ForcedMembership;
 pub use group::members::{LEADER_LAG_MAX, Members};
 pub use group::options::{GroupLimits, GroupOptions, RaftTimings};

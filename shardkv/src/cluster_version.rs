@@ -1,7 +1,7 @@
 //! The cluster version that each command needs. The matches list every kind, so that a new one does not
 //! compile until it has a version.
 
-use flotilla_types::cluster_version::FIRST;
+use flotilla_types::cluster_version::{FIRST, SECOND};
 
 use crate::api::Txn;
 use crate::api::command::Kind;
@@ -47,7 +47,8 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
 
 fn txn_version(txn: &Txn) -> u32 {
     let conditions = txn.compares.iter().filter_map(|compare| compare.condition.as_ref());
-    txn.ops().map(op_version).chain(conditions.map(condition_version)).max().unwrap_or(FIRST)
+    let own = if txn.is_large() { SECOND } else { FIRST };
+    txn.ops().map(op_version).chain(conditions.map(condition_version)).fold(own, u32::max)
 }
 
 fn op_version(op: &Op) -> u32 {

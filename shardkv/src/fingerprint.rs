@@ -66,7 +66,15 @@ impl Hash {
             Kind::KeepAlive(KeepAlive { key, ttl_ms, expected_version }) => {
                 self.number(16).bytes(key).number(*ttl_ms).number(*expected_version)
             }
-            Kind::Txn(Txn { then_ops, compares, else_ops, ignores_created, stale_after_ms }) => {
+            // Only the limits depend on `large_bytes_max`.
+            Kind::Txn(Txn {
+                then_ops,
+                compares,
+                else_ops,
+                ignores_created,
+                stale_after_ms,
+                large_bytes_max: _,
+            }) => {
                 let hash = compares.iter().fold(self.number(6).ops(then_ops), Self::compare);
                 let hash = if *ignores_created { hash.number(12) } else { hash };
                 let hash = if *stale_after_ms == 0 { hash } else { hash.number(20).number(*stale_after_ms) };

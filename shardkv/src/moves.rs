@@ -58,6 +58,12 @@ impl ShardKv {
                 "cannot seal before the delta phase; finish the base phase first",
             );
         }
+        if let Some(intent) = self.served_txns(shard).and_then(|open| open.large_intent()) {
+            let primary = intent.attempt.primary;
+            let message =
+                format!("shard {shard} moves after a large transaction that shard {primary} decides");
+            return Reply::refused(Code::NotReady, message);
+        }
         let mut state = self.state(shard).clone();
         state.time_ms = state.time_at(seal.now_ms);
         state.end_all_holds();

@@ -18,6 +18,7 @@ use flotilla_types::{
 use crate::actions::{Action, Outcome};
 use crate::api::command::Kind;
 use crate::api::op::{Kind as OpKind, Op};
+use crate::api::txn::IntentId;
 use crate::api::{self, Code, Command, Query, QueryResult, Reply, Response, ShardPhase};
 use crate::invariants::{group_violation, shard_violation};
 use crate::options::Options;
@@ -376,6 +377,21 @@ impl PerformanceHints<Command, Query> for ShardKv {
         match &command.kind {
             Some(Kind::InsertShards(chunk)) => crate::install::may_block(chunk),
             kind => matches!(kind, Some(Kind::Expire(_) | Kind::FollowRestore(_))),
+        }
+    }
+
+    fn large_work_bytes(&self, command: &Command) -> usize {
+        match &command.kind {
+            Some(Kind::Write(write)) => {
+                write.op.as_ref().and_then(Op::large_txn).map_or(0, api::Txn::footprint)
+            }
+            Some(Kind::Prepare(prepare)) if prepare.part.is_large() => prepare.part.footprint(),
+            Some(Kind::Finish(finish)) => {
+                let intents =
+                    finish.resolutions.iter().map(|it| IntentId { shard: it.shard, number: it.number });
+                intents.map(|intent| self.large_intent_bytes(intent)).sum()
+            }
+            _ => 0,
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotilla_types::keys::GENERATION_BYTES;
-use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
+use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
 use flotilla_types::shares::Account;
 use flotilla_types::{ShardId, shard_of_key};
 
@@ -125,9 +125,11 @@ fn invalid<T>(message: impl Into<String>) -> Result<T, Reply> {
 /// Returns the `Invalid` or `TooLarge` refusal that the state machine would give.
 pub fn validate_txn(txn: &Txn) -> Result<(), Reply> {
     let len = txn.op_count();
-    if !(1..=TXN_OPS_MAX).contains(&len) {
+    let limits = txn.limits();
+    let max = limits.ops();
+    if !(1..=max).contains(&len) {
         let message =
-            format!("the transaction has {len} comparisons and operations; it must have 1 to {TXN_OPS_MAX}");
+            format!("the transaction has {len} comparisons and operations; it must have 1 to {max}");
         return Err(Reply::refused(if len == 0 { Code::Invalid } else { Code::TooLarge }, message));
     }
     let mut bytes = 0;
@@ -150,7 +152,7 @@ pub fn validate_txn(txn: &Txn) -> Result<(), Reply> {
             Some(single) => check_op(single)?,
         };
     }
-    if bytes > TXN_BYTES_MAX { too_large("the transaction", bytes, TXN_BYTES_MAX) } else { Ok(()) }
+    if bytes > limits.bytes { too_large("the transaction", bytes, limits.bytes) } else { Ok(()) }
 }
 
 // Validates one operation, and returns the total size of its key and values.

@@ -2,9 +2,10 @@
 //! Metadata rows use protobuf instead (see [`crate::state`]).
 
 use bytes::Bytes;
-use flotilla_types::EngineError;
 use flotilla_types::keys::{generation_of, is_hidden};
+use flotilla_types::limits::TXN_OPS_MAX;
 use flotilla_types::shares::{Account, UNMETERED};
+use flotilla_types::{EngineError, Wire};
 
 use crate::api::{Code, Reply, RowKind, ValueType};
 use crate::rows::Decoder;
@@ -122,6 +123,9 @@ impl DataRow {
 ///
 /// In every format, a result ends with `expires_at(8)` and `length(8)` if they are not 0. A bit of its code
 /// marks each of them.
+///
+/// More than 32,768 results are *packed*: the row has a single one with the code `CompareFailed`, which no
+/// operation of a transaction has, and whose value is the encoded reply. Dumps thus keep their format.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SessionRow {
     /// The sequence number of the lane's last write to this shard.
@@ -244,7 +248,12 @@ impl SessionRow {
 
     /// Returns the session row that records `reply` for write `seq`.
     pub fn from_reply(seq: u64, issued_at_ms: u64, fingerprint: u32, reply: &Reply) -> Self {
-        let results = reply.results.iter().map(OpResult::from_reply).collect();
+        let results = if reply.results.len() > TXN_OPS_MAX {
+            let value = Some(reply.to_bytes());
+            vec![OpResult { code: Code::CompareFailed, value, ..OpResult::from_reply(&Reply::ok()) }]
+        } else {
+            reply.results.iter().map(OpResult::from_reply).collect()
+        };
         Self {
             seq,
             issued_at_ms,
@@ -257,6 +266,11 @@ impl SessionRow {
 
     /// Rebuilds the recorded reply, to answer a retry.
     pub fn into_reply(self) -> Reply {
+        if let [OpResult { code: Code::CompareFailed, value: Some(packed), .. }] = &self.results[..]
+            && let Ok(Reply { results, .. }) = Reply::decode_from(packed.clone())
+        {
+            return Reply { results, ..self.result.into_reply() };
+        }
         let results = self.results.into_iter().map(OpResult::into_reply).collect();
         Reply { results, ..self.result.into_reply() }
     }
@@ -271,7 +285,7 @@ impl SessionRow {
         out.extend_from_slice(&self.issued_at_ms.to_be_bytes());
         let fields = if is_full { ResultFields::ValueAndTtl } else { ResultFields::Neither };
         self.result.encode(&mut out, fields);
-        let len = u16::try_from(self.results.len()).expect("a branch has at most 32,768 operations");
+        let len = u16::try_from(self.results.len()).expect("more than 32,768 results are packed");
         out.extend_from_slice(&len.to_be_bytes());
         let op_fields = if is_full { ResultFields::ValueAndTtl } else { ResultFields::Value };
         self.results.iter().for_each(|result| result.encode(&mut out, op_fields));

@@ -93,6 +93,8 @@ pub mod failpoint {
         ABANDONED_TXN = "abandoned_txn";
         /// A primary's leader commits an inquiry about an attempt that it is still driving.
         EARLY_INQUIRY = "early_inquiry";
+        /// A gateway sends a small transaction as a large one.
+        LARGE_TXN = "large_txn";
         /// A leader forgets the reservations of a holder as soon as it has granted one.
         LOST_RESERVATION = "lost_reservation";
         /// A leader holds the expiry of reserved keys although their holder has not asked for that.

@@ -11,6 +11,7 @@
 //! * [`tls`] encrypts and authenticates the connections over TCP.
 //! * [`failpoints`] lets the simulator force rare behaviour and count the code paths that a run covers.
 //! * [`pausable_process`] lets the simulator pause all tasks of one simulated process.
+//! * [`blocking`] keeps slow work from delaying the other tasks of a worker thread.
 //! * [`memory`] divides a node's memory limit into shares.
 //! * [`resource`] divides those shares, and a node's other capacities, among users and connections.
 //! * [`histogram`] counts latencies for the metrics.
@@ -21,6 +22,7 @@
 //! [`leader::find_leader`].
 
 mod backoff;
+pub mod blocking;
 pub mod connections;
 mod credentials;
 pub mod dns;

@@ -15,6 +15,8 @@ pub const TXN_BYTES_MAX: usize = 9 * 1024 * 1024;
 /// The maximum size of a command in a Raft log, and of a step of a transaction between nodes. It fits the
 /// largest transaction with the results of one branch, or the results of both branches.
 pub const COMMAND_BYTES_MAX: usize = 2 * TXN_BYTES_MAX + 4 * 1024 * 1024;
+/// The same for a [large](TxnLimits::LARGE) transaction, with its encoding and its results.
+pub const LARGE_COMMAND_BYTES_MAX: usize = TxnLimits::LARGE.bytes + 64 * TxnLimits::LARGE.ops();
 /// The maximum number of rows in one page of a scan.
 pub const SCAN_ROWS_MAX: usize = 10_000;
 /// The size at which a page of a scan ends. The last row may exceed it.
@@ -38,3 +40,34 @@ pub const NODES_MAX: usize = 1024;
 
 /// The longest that a request waits for the reservations of other users who may not write its keys.
 pub const OTHER_USER_WAIT_MAX: std::time::Duration = std::time::Duration::from_millis(500);
+
+/// The limits of one transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TxnLimits {
+    /// The number of keys that it can both compare and write.
+    pub keys: usize,
+    /// The total size of its keys and values. The values that it returns are limited to [`TXN_BYTES_MAX`].
+    pub bytes: usize,
+}
+
+impl TxnLimits {
+    /// The limits of the public APIs, and of every transaction before cluster version 2.
+    pub const PUBLIC: Self = Self { keys: TXN_KEYS_MAX, bytes: TXN_BYTES_MAX };
+    /// The limits of a *large* transaction, which only nodes may send, from cluster version 2 on.
+    pub const LARGE: Self = Self { keys: 512 * 1024, bytes: 256 * 1024 * 1024 };
+
+    /// Returns the limits of a node with `memory_limit_bytes` at `cluster_version`. A node holds about ten
+    /// copies of a transaction at once, and each operation takes hundreds of bytes in each decoded copy.
+    pub fn of_node(memory_limit_bytes: usize, cluster_version: u32) -> Self {
+        let most = if cluster_version >= crate::cluster_version::SECOND { Self::LARGE } else { Self::PUBLIC };
+        Self {
+            keys: (memory_limit_bytes / (10 * 1024)).clamp(TXN_KEYS_MAX, most.keys),
+            bytes: (memory_limit_bytes / 25).clamp(TXN_BYTES_MAX, most.bytes),
+        }
+    }
+
+    /// Returns the maximum number of comparisons and operations, counting both branches.
+    pub const fn ops(self) -> usize {
+        2 * self.keys
+    }
+}

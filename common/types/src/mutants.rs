@@ -116,6 +116,8 @@ mutants! {
     InquireKeepsEpoch = "inquire-keeps-epoch",
     /// A move does not copy the shard's intents.
     IntentsNotMoved = "intents-not-moved",
+    /// A participant applies only half of the operations of a large transaction.
+    LargeTxnPartlyApplied = "large-txn-partly-applied",
     /// A linearizable read returns the row of a key that a transaction has locked exclusively.
     ReadsIgnoreLocks = "reads-ignore-locks",
     /// An intent does not lock the keys that it only reads or compares.

@@ -159,6 +159,12 @@ pub trait PerformanceHints<Command, Query> {
         false
     }
 
+    /// The approximate size of the work of `command` if applying it may take seconds, and otherwise 0. The
+    /// replica then gets more time before it counts as stalled.
+    fn large_work_bytes(&self, _command: &Command) -> usize {
+        0
+    }
+
     /// Whether [`StateMachine::actions`] is certain to return the same as for `before`, of which `self` is a
     /// changed clone. The apply batch then does not wake the reconciler. It must be cheaper than `actions`.
     fn has_same_actions(&self, _before: &Self) -> bool {

@@ -30,7 +30,7 @@ use flotilla_proto::redis_v1::redis_service_server::RedisServiceServer;
 use flotilla_redis::{NodeInfo, RedisServer};
 use flotilla_server::Port;
 use flotilla_server::redis_listener::RedisListener;
-use flotilla_types::limits::{COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX};
+use flotilla_types::limits::{LARGE_COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tonic::service::Routes;
 
 use self::dashboard::{DashboardHost, TrafficHistory};
@@ -87,7 +87,7 @@ impl Servers {
         let mut routes = health::services(context);
         routes
             .add_service(checked_service!(context, kv, MESSAGE_BYTES_MAX))
-            .add_service(checked_service!(context, txn, COMMAND_BYTES_MAX))
+            .add_service(checked_service!(context, txn, LARGE_COMMAND_BYTES_MAX))
             .add_service(context.check_identity(Callers::NotForeign, monitor))
             .add_service(context.check_identity(Callers::Own, context.raft.service()));
         backups.add_services(&mut routes);

@@ -127,6 +127,13 @@ impl Default for RaftTimings {
     }
 }
 
+/// Returns the time that a replica gets beyond its timeouts to store or to apply `bytes`. It is zero for less
+/// than 16 MiB.
+pub(crate) fn large_work_time(bytes: usize) -> std::time::Duration {
+    const BYTES_PER_SECOND: usize = 16 * 1024 * 1024;
+    std::time::Duration::from_secs((bytes / BYTES_PER_SECOND) as u64)
+}
+
 /// Size limits of one group's entries, queues and log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupLimits {
@@ -134,7 +141,7 @@ pub struct GroupLimits {
     pub entry_bytes: usize,
     /// The maximum number of commands batched into one entry. A single proposal is never split.
     pub entry_commands_max: usize,
-    /// The maximum encoded size of one proposal, including its SST.
+    /// The maximum encoded size of one proposal, including its SST, unless it needs cluster version 2.
     pub command_bytes_max: usize,
     /// The maximum number of entries in flight. Further commands queue up and share the next entry.
     /// A leader whose quorum is distant may have more small entries in flight.

@@ -4,6 +4,8 @@
 //! a tick if work has waited since the previous tick and none has finished. It has *stalled* once it has been
 //! stuck for about 2.4 seconds, continuously or, on a very slow disk, for most of the time.
 //!
+//! A large entry may take longer than that on every replica, so the task skips some samples after one.
+//!
 //! The task counts ticks instead of reading a clock, so a pause of the process is not a stall. It takes no
 //! lock that is held during I/O, and does not wait for openraft.
 
@@ -21,7 +23,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Group;
 use super::heartbeat::aligned_deadline;
-use super::options::RaftTimings;
+use super::options::{RaftTimings, large_work_time};
 use crate::log::replica_log::next_index;
 use crate::transport::handler::GroupHandler;
 use crate::transport::link_probe::SLOW_LINK_BYTES_PER_SECOND;
@@ -231,12 +233,19 @@ impl ProgressMonitor {
 
     async fn run(self: Arc<Self>, origin: Instant) {
         let mut node = NodeStages::default();
+        let mut skipped = Duration::ZERO;
         loop {
             sleep_until(aligned_deadline(origin, TICK)).await;
             let replicas = self.running_replicas();
             let Some(first) = replicas.first() else {
                 return self.is_disk_stuck.store(false, Ordering::Relaxed);
             };
+            let applied = replicas.iter().map(|handler| handler.replica.take_large_work_bytes());
+            let large_bytes = applied.fold(first.peers.log.take_large_work_bytes(), usize::max);
+            skipped = skipped.saturating_sub(TICK).max(large_work_time(large_bytes));
+            if !skipped.is_zero() {
+                continue;
+            }
             let limit = stall_ticks(&first.peers.timings);
             let logs = || replicas.iter().map(|handler| &handler.peers.log);
             let is_writing = logs().any(|log| log.has_pending_writes());

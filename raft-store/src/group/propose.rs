@@ -16,10 +16,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_env::blocking::blocking_if;
 use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_env::memory::Share;
 use flotilla_env::resource::{Permit, Resource};
 use flotilla_proto::raft_v1 as pb;
+use flotilla_types::cluster_version::FIRST;
+use flotilla_types::limits::{COMMAND_BYTES_MAX, LARGE_COMMAND_BYTES_MAX};
 use flotilla_types::shares::UNMETERED;
 use flotilla_types::{StateMachine, Wire};
 use futures::future::{FutureExt, OptionFuture};
@@ -32,7 +35,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::entry_window::EntryWindow;
 use super::linger::{Linger, NodeLinger};
-use super::options::GroupLimits;
+use super::options::{GroupLimits, large_work_time};
 use super::outage::{Outage, OutageReporter};
 use super::status::{RaftState, Role};
 use crate::error::{LeaderInfo, ProposeError, error_chain};
@@ -177,9 +180,13 @@ impl<M: StateMachine> ProposalQueue<M> {
         self.check_leader()?;
         let skip_decode_check = commands.iter().all(M::skip_decode_check);
         let may_linger = !commands.is_empty() && commands.iter().all(M::may_linger);
+        // Release 0.1.0 accepts no large entry. A queue that is nearly empty admits one of any size.
+        let limit = match commands.iter().any(|command| M::required_version(command) > FIRST) {
+            true => LARGE_COMMAND_BYTES_MAX,
+            false => self.limits.command_bytes_max.min(self.limits.queue_bytes_max),
+        };
         let commands: Vec<Bytes> = commands.into_iter().map(|command| command.to_bytes()).collect();
         let bytes = sst.len() + commands.iter().map(|command| command.len() + 8).sum::<usize>();
-        let limit = self.limits.command_bytes_max.min(self.limits.queue_bytes_max);
         if bytes > limit {
             return Err(ProposeError::TooLarge { bytes, limit });
         }
@@ -312,7 +319,8 @@ impl<M: StateMachine> ProposalBatcher<M> {
                         let peers = self.peers.clone();
                         // An entry with an SST has exactly one command.
                         let report = self.outages.report(&self.raft, &peers).filter(|_| entry[0].sst.is_empty());
-                        let written = propose_entry(self.raft.clone(), peers, report, entry, self.timeout);
+                        let timeout = self.timeout + large_work_time(bytes);
+                        let written = propose_entry(self.raft.clone(), peers, report, entry, timeout);
                         let outcome = move |is_applied: bool| {
                             drop(permit);
                             (commands, bytes, now.elapsed(), is_applied)
@@ -429,7 +437,8 @@ async fn propose_entry<M: StateMachine>(
 async fn write_to_raft<M: StateMachine>(raft: Raft, batch: pb::CommandBatch, sst: Bytes) -> ProposeResult<M> {
     let count = batch.commands.len();
     let (responder, applied) = ProgressResponder::<C, _>::complete_only();
-    let commands = Commands { batch: batch.encode_to_vec().into(), sst };
+    let encoded = blocking_if(batch.encoded_len() > COMMAND_BYTES_MAX, || batch.encode_to_vec());
+    let commands = Commands { batch: encoded.into(), sst };
     // Otherwise this copy would stay in memory until the entry is applied.
     drop(batch);
     if raft.write(commands).responder(responder).await.is_err() {

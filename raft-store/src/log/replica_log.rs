@@ -16,9 +16,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use flotilla_env::blocking::blocking_if;
 use flotilla_env::failpoints::Failpoints;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::WriteOp;
+use flotilla_types::limits::COMMAND_BYTES_MAX;
 use flotilla_types::mutants::{self, Mutant};
 use parking_lot::Mutex;
 
@@ -254,7 +256,11 @@ impl ReplicaLog {
                 stored.sst_crc32c = Some(crc32c::crc32c(&sst));
                 ops.push(WriteOp::Put { key: self.sst_key(&entry.log_id).into(), value: sst });
             }
-            let value = encode_record(&key, &stored);
+            let is_large = prost::Message::encoded_len(&stored) > COMMAND_BYTES_MAX;
+            let value = blocking_if(is_large, || encode_record(&key, &stored));
+            if is_large {
+                self.writer.large_work_bytes.fetch_max(value.len(), Ordering::Relaxed);
+            }
             appended_bytes += value.len() + sst_bytes / SST_BYTES_DIVISOR;
             // A follower's entry is a slice of a message with the entries of many groups. In the cache, it
             // would keep that whole message in memory.
@@ -281,6 +287,11 @@ impl ReplicaLog {
             state.entry_cache.push(entry, bytes + ENTRY_OVERHEAD_BYTES, op_sequence);
         }
         self.submit(&mut state, ops, done);
+    }
+
+    /// Returns the size of the largest large entry that the node has appended since the last call, or 0.
+    pub fn take_large_work_bytes(&self) -> usize {
+        self.writer.large_work_bytes.swap(0, Ordering::Relaxed)
     }
 
     /// Evicts the entries that exceed the cache's limit and have become durable since the last write. A large

@@ -111,6 +111,8 @@ pub(crate) struct LogWriter {
     thread: Mutex<Option<JoinHandle<()>>>,
     /// The node's measurements. They are kept here because every replica has a handle to the writer.
     pub metrics: Arc<StoreMetrics>,
+    /// The size of a large entry of which the progress monitor has yet to learn.
+    pub large_work_bytes: AtomicUsize,
     queue_bytes_max: AtomicUsize,
     /// The node's limit on each replica's entry cache. It changes with the number of replicas.
     entry_cache_bytes_max: AtomicUsize,
@@ -213,7 +215,15 @@ impl LogWriter {
         };
         let queue_bytes_max = QUEUE_BYTES_MAX.into();
         let entry_cache_bytes_max = usize::MAX.into();
-        Ok(Self { shared, thread: Mutex::new(thread), metrics, queue_bytes_max, entry_cache_bytes_max })
+        let large_work_bytes = AtomicUsize::new(0);
+        Ok(Self {
+            shared,
+            thread: Mutex::new(thread),
+            metrics,
+            large_work_bytes,
+            queue_bytes_max,
+            entry_cache_bytes_max,
+        })
     }
 
     /// Returns the size of the write queue.

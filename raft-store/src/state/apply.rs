@@ -7,6 +7,7 @@
 //! Dropping it is safe: until its end, a batch changes only a clone of the state machine and a write buffer.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -175,7 +176,8 @@ impl<M: StateMachine> Replica<M> {
                     if !entry_sst.is_empty() {
                         writes.offer_sideloaded();
                     }
-                    let responses = apply_commands(&mut machine, &mut writes, &meter, batch);
+                    let responses =
+                        apply_commands(&mut machine, &mut writes, &meter, &self.large_work_bytes, batch);
                     if is_small && meter.is_expensive() {
                         *self.expensive_apply_at.lock() = Some(Instant::now());
                     }
@@ -247,6 +249,7 @@ fn apply_commands<M: StateMachine>(
     machine: &mut M,
     writes: &mut IndexedWriteBatch<'_>,
     meter: &MeteredReader<'_>,
+    large_work_bytes: &AtomicUsize,
     batch: Bytes,
 ) -> Result<Responses, EngineError> {
     let commands = decode_batch(batch)?;
@@ -256,7 +259,11 @@ fn apply_commands<M: StateMachine>(
     for command in commands {
         let command = decode_strict(command)?;
         let charged = writes.entry_bytes();
-        responses.push(match M::may_block(&command) {
+        let large_bytes = machine.large_work_bytes(&command);
+        if large_bytes > 0 {
+            large_work_bytes.fetch_max(large_bytes, Ordering::Relaxed);
+        }
+        responses.push(match large_bytes > 0 || M::may_block(&command) {
             true => meter.run_blocking(|| machine.apply(writes, command))?,
             false => machine.apply(writes, command)?,
         });
@@ -304,6 +311,7 @@ mod tests {
             &mut machine,
             &mut IndexedWriteBatch::new(&meter),
             &meter,
+            &AtomicUsize::new(0),
             batch.encode_to_vec().into(),
         )?;
         Ok(machine.applied())

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use flotilla_types::wire::decode_strict;
@@ -35,6 +36,9 @@ pub(crate) trait ErasedReplica: Send + Sync {
 
     /// Returns the index after the last applied entry.
     fn applied_next(&self) -> u64;
+
+    /// Returns the size of the largest large command whose apply has begun since the last call, or 0.
+    fn take_large_work_bytes(&self) -> usize;
 
     /// Stops the replica, unless it has already failed or is closed.
     fn stop(&self, cause: StorageFailure);
@@ -83,6 +87,10 @@ impl<M: StateMachine> ErasedReplica for Replica<M> {
 
     fn applied_next(&self) -> u64 {
         *self.applied_next.borrow()
+    }
+
+    fn take_large_work_bytes(&self) -> usize {
+        self.large_work_bytes.swap(0, Ordering::Relaxed)
     }
 
     fn stop(&self, cause: StorageFailure) {

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use flotilla_env::failpoints::Failpoints;
@@ -178,6 +178,9 @@ pub(crate) struct Replica<M: StateMachine> {
     pub allows_gaps: bool,
     /// When a small apply batch last turned out to be expensive.
     pub expensive_apply_at: Mutex<Option<tokio::time::Instant>>,
+    /// The [size](flotilla_types::PerformanceHints::large_work_bytes) of a large command of which the progress
+    /// monitor has yet to learn.
+    pub large_work_bytes: AtomicUsize,
     pub pauses: ApplyPauses,
     pub faults: Failpoints,
     /// The first storage failure, set by [`Replica::fail`]. Setting it stops the replica.
@@ -215,6 +218,7 @@ impl<M: StateMachine> Replica<M> {
             space_freed: watch::Sender::new(0),
             allows_gaps: false,
             expensive_apply_at: Mutex::new(None),
+            large_work_bytes: AtomicUsize::new(0),
             pauses: ApplyPauses::default(),
             faults: Failpoints::none(),
             failure: watch::Sender::default(),

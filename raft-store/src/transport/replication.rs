@@ -5,7 +5,7 @@
 //! replication task.
 //!
 //! openraft sets no deadline on replies, so the pipeline fails when a request is unanswered and neither a
-//! reply nor the acknowledgement of a fragment has arrived for `append_ms_max`.
+//! reply nor the acknowledgement of a fragment has arrived for `append_ms_max`. A large entry gets longer.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -31,6 +31,7 @@ use super::appends::LARGE_APPEND_BYTES;
 use super::appends::sender::{AppendSender, Reply, StreamKind, refused_error, stream_ended_error};
 use super::peer_client::{PeerClient, network_error, rpc_error};
 use super::read_index_acks::accepts_leader;
+use crate::group::options::large_work_time;
 use crate::log::replica_log::next_index;
 use crate::raft_types::{C, LogId, Payload};
 
@@ -156,7 +157,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
                 return Poll::Ready(None);
             }
             let Some(oldest) = self.in_flight.front() else { return Poll::Pending };
-            let deadline = oldest.at.max(self.progress_at) + self.timeout;
+            let deadline = oldest.at.max(self.progress_at) + self.timeout + large_work_time(oldest.bytes);
             let now = Instant::now();
             if deadline <= now {
                 if let Some(at) = self.stream.as_ref().and_then(|(_, sender)| sender.progress_at())
@@ -170,7 +171,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
                 return Poll::Ready(Some(Err(error.into())));
             }
             // A timer that fires too early costs one more poll, which is cheaper than moving it each time.
-            if self.timer.deadline() <= now {
+            if self.timer.deadline() <= now || self.timer.deadline() > deadline {
                 self.timer.as_mut().reset(deadline);
             }
             ready!(self.timer.poll_unpin(cx));

@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotilla_types::limits::TXN_BYTES_MAX;
+use flotilla_types::limits::{TXN_BYTES_MAX, TXN_OPS_MAX};
 use flotilla_types::{EngineError, IndexedWriteBatch, ShardId, shard_of_key};
+use prost::Message;
 
 use crate::api::op::Kind;
 use crate::api::txn::Evaluation;
@@ -15,6 +16,9 @@ use crate::state_machine::ShardKv;
 use crate::validate::ValidatedWrite;
 use crate::write_batch::ShardWriteBatch;
 use crate::write_stager::{Detail, INTEGER_BYTES_MAX, StagedWrite, WriteStager};
+
+/// The tag and the length of a short result in an encoded reply.
+const RESULT_FRAME_BYTES: usize = 2;
 
 /// The effects of a transaction on each shard of this group.
 pub(crate) type StagedShards = BTreeMap<ShardId, StagedWrite>;
@@ -46,7 +50,7 @@ impl ShardKv {
             let mut batch = self.shard_batch(rows, shard);
             batch.advance_time(now_ms);
             let mut stager = WriteStager::new(&batch).after_touching(work.touched_bytes);
-            if let Some(refusal) = batch.load_keys(&mut stager, compared_keys(part))? {
+            if let Some(refusal) = batch.load_keys(&mut stager, part, compared_keys(part))? {
                 return Ok(refusal);
             }
             succeeded = succeeded && stager.all_hold(part)?;
@@ -65,7 +69,7 @@ impl ShardKv {
             let mut stager = stager.after_touching(work.touched_bytes);
             let reply = batch.run_branch(&mut stager, part, succeeded, &mut work)?;
             deadlines = deadlines.merge(stager.deadlines(part, write.now_ms));
-            let excess = batch.refuse_if_touches_too_much(&stager);
+            let excess = batch.refuse_if_touches_too_much(&stager, part);
             staged.insert(shard, stager.finish());
             if let Some(refusal) = excess {
                 return Ok(refusal);
@@ -89,17 +93,18 @@ impl ShardWriteBatch<'_, '_> {
         let used = part.ops().filter_map(|op| Some((op.key()?, Detail::of_op(op))));
         // Values come first, so that no row is read twice.
         let with_values = compared_keys(part).chain(used).filter(|(_, detail)| *detail == Detail::Value);
-        self.load_keys(stager, with_values.chain(part.keys().map(|key| (key, Detail::Header))))
+        self.load_keys(stager, part, with_values.chain(part.keys().map(|key| (key, Detail::Header))))
     }
 
     fn load_keys<'k>(
         &self,
         stager: &mut WriteStager<'_, '_, '_>,
+        part: &Txn,
         keys: impl Iterator<Item = (&'k Bytes, Detail)>,
     ) -> Result<Option<Reply>, EngineError> {
         for (key, detail) in keys {
             stager.stored_row(key, detail)?;
-            if let Some(refusal) = self.refuse_if_touches_too_much(stager) {
+            if let Some(refusal) = self.refuse_if_touches_too_much(stager, part) {
                 return Ok(Some(refusal));
             }
         }
@@ -145,7 +150,7 @@ impl ShardWriteBatch<'_, '_> {
             work.touched_bytes = stager.touched_bytes();
             *read_bytes += bytes_read(op, &result);
             let refusal = (*read_bytes > TXN_BYTES_MAX).then(reads_too_large);
-            match refusal.or_else(|| self.refuse_if_touches_too_much(stager)) {
+            match refusal.or_else(|| self.refuse_if_touches_too_much(stager, part)) {
                 Some(refusal) => return Ok(Reply { results, ..refusal }),
                 None if !result.is_outcome() => return Ok(Reply { results, ..result }),
                 None => results.push(result),
@@ -154,8 +159,9 @@ impl ShardWriteBatch<'_, '_> {
         Ok(Reply { version: stager.counter(), results, ..Reply::ok() })
     }
 
-    fn refuse_if_touches_too_much(&self, stager: &WriteStager<'_, '_, '_>) -> Option<Reply> {
-        let max = self.limits.touched_bytes_max;
+    fn refuse_if_touches_too_much(&self, stager: &WriteStager<'_, '_, '_>, part: &Txn) -> Option<Reply> {
+        let large_max = if part.is_large() { part.limits().bytes } else { 0 };
+        let max = self.limits.touched_bytes_max.max(large_max);
         (stager.touched_bytes() > max).then(|| {
             let message = format!(
                 "the stored values of the transaction's keys in one group exceed the limit of {max} bytes; \
@@ -196,6 +202,8 @@ fn merge_branch(txn: &Txn, succeeded: bool, shards: u32, replies: &BTreeMap<Shar
         replies.iter().map(|(shard, reply)| (*shard, (*reply, reply.results.iter()))).collect();
     let mut results = Vec::with_capacity(txn.branch(succeeded).len());
     let mut read_bytes = 0;
+    // So many results count in full, which keeps their session row as small as that of any other transaction.
+    let is_packed = txn.branch(succeeded).len() > TXN_OPS_MAX;
     for (index, op) in txn.branch(succeeded).iter().enumerate() {
         let Some((reply, rest)) = op.key().and_then(|key| unread.get_mut(&shard_of_key(key, shards))) else {
             return mismatch();
@@ -205,7 +213,8 @@ fn merge_branch(txn: &Txn, succeeded: bool, shards: u32, replies: &BTreeMap<Shar
             None if !reply.is_outcome() => return refused_op(succeeded, index, reply),
             _ => return mismatch(),
         };
-        read_bytes += bytes_read(op, result);
+        read_bytes +=
+            if is_packed { RESULT_FRAME_BYTES + result.encoded_len() } else { bytes_read(op, result) };
         if read_bytes > TXN_BYTES_MAX {
             return refused_op(succeeded, index, &reads_too_large());
         }

@@ -53,6 +53,9 @@
 //! travel in the final chunk, so a seal waits for no transaction. A vote stays valid wherever its shard goes,
 //! and a commit is refused if a shard without a vote has left. A frozen group refuses `Prepare` and commits,
 //! applies `Finish` and `Inquire`, and gives no proof of its freeze while it has an intent.
+//!
+//! **Large transactions** differ only in their limits. A group has the intents of one at a time, and a seal
+//! waits for such an intent, which would not fit into the final chunk.
 
 mod evaluate;
 mod open;

@@ -34,7 +34,9 @@ pub(crate) struct OpenTxns {
     writers: BTreeMap<u64, u32>,
     /// Likewise those whose key sets they compare. That takes a shared lock on a whole database.
     database_locks: BTreeMap<u64, u32>,
-    /// The total size of the encoded intents.
+    /// How many of `locks` belong to a large transaction, which counts towards no limit of the others.
+    pub(super) large_locks: u64,
+    /// The total size of the encoded [small intents](Self::small_intents).
     pub(super) intent_bytes: u64,
     /// The sum of their [`held_bytes`].
     pub(super) held_bytes: u64,
@@ -46,6 +48,16 @@ pub(super) fn held_bytes(intent: &Intent) -> u64 {
 }
 
 impl OpenTxns {
+    /// Returns the intents of the transactions that are not large.
+    pub(super) fn small_intents(&self) -> impl Iterator<Item = &Arc<Intent>> {
+        self.intents.values().filter(|intent| !intent.part.is_large())
+    }
+
+    /// Returns the intent of a large transaction, of which there is at most one.
+    pub(crate) fn large_intent(&self) -> Option<&Intent> {
+        self.intents.values().find(|intent| intent.part.is_large()).map(AsRef::as_ref)
+    }
+
     /// Returns the intent that keeps a request from reading `key`.
     pub(crate) fn read_blocker(&self, key: &Bytes) -> Option<&Intent> {
         // An exclusive lock has one holder, so the first holder decides.
@@ -111,6 +123,7 @@ impl OpenTxns {
 
     fn add_intent(&mut self, intent: Intent) {
         self.remove_intent(intent.number);
+        let locks_before = self.locks.len();
         let expiring = intent.expiring_keys.iter().map(|key| (key, true));
         for (key, is_exclusive) in intent.part.accesses().chain(expiring) {
             if is_exclusive || !mutants::is_injected(Mutant::NoSharedLocks) {
@@ -123,8 +136,12 @@ impl OpenTxns {
         for (_, databases) in intent.part.key_set_compares() {
             *self.database_locks.entry(intent.number).or_default() |= databases;
         }
-        self.intent_bytes += intent.encoded_len() as u64;
-        self.held_bytes += held_bytes(&intent);
+        if intent.part.is_large() {
+            self.large_locks = (self.locks.len() - locks_before) as u64;
+        } else {
+            self.intent_bytes += intent.encoded_len() as u64;
+            self.held_bytes += held_bytes(&intent);
+        }
         self.intents.insert(intent.number, Arc::new(intent));
     }
 
@@ -135,8 +152,12 @@ impl OpenTxns {
         }
         self.writers.remove(&number);
         self.database_locks.remove(&number);
-        self.intent_bytes -= intent.encoded_len() as u64;
-        self.held_bytes -= held_bytes(&intent);
+        if intent.part.is_large() {
+            self.large_locks = 0;
+        } else {
+            self.intent_bytes -= intent.encoded_len() as u64;
+            self.held_bytes -= held_bytes(&intent);
+        }
         if self.intents.is_empty() {
             assert!(self.locks.is_empty(), "a lock has outlived its intent");
             assert_eq!((self.intent_bytes, self.held_bytes), (0, 0), "bytes are counted without an intent");
@@ -200,6 +221,27 @@ impl ShardKv {
     /// Returns an intent for which `prepare` would be refused with `KeyLocked`.
     pub fn prepare_lock_conflict(&self, prepare: &Prepare) -> Option<LockConflict> {
         self.find_conflict(&prepare.part, Some(prepare.attempt))
+    }
+
+    /// Returns a refusal if `prepare` is large, and the group has the intents of another large transaction.
+    pub fn refuse_second_large_txn(&self, prepare: &Prepare) -> Option<Reply> {
+        if !prepare.part.is_large() {
+            return None;
+        }
+        let mut intents = self.all_served_txns().filter_map(|(_, open)| open.large_intent());
+        let message = format!(
+            "group {} prepares one large transaction at a time, and shard {} has yet to decide the last one; \
+             retry, and see `flotilla status` if it lasts",
+            self.gid(),
+            intents.find(|intent| intent.attempt != prepare.attempt)?.attempt.primary
+        );
+        Some(retry_later(Code::Overloaded, message))
+    }
+
+    /// Returns the [footprint](Txn::footprint) of `intent` if it is that of a large transaction, or else 0.
+    pub(crate) fn large_intent_bytes(&self, intent: IntentId) -> usize {
+        let found = self.served_txns(ShardId(intent.shard)).and_then(|open| open.intents.get(&intent.number));
+        found.filter(|it| it.part.is_large()).map_or(0, |it| it.part.footprint())
     }
 
     fn find_conflict(&self, part: &Txn, own: Option<AttemptId>) -> Option<LockConflict> {
@@ -343,6 +385,7 @@ pub(crate) fn key_locked(conflict: LockConflict) -> Reply {
 pub(crate) fn check_moved_txns(last: &FinalShardState, shard: u32, shards: u32) -> Result<(), &'static str> {
     let is_valid_intent = |intent: &Intent| {
         (1..=last.prepares).contains(&intent.number)
+            && !intent.part.is_large()
             && validate_part(&intent.part, ShardId(shard), shards).is_ok()
     };
     let is_valid_decision = |decision: &Decision| {

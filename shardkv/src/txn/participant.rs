@@ -58,7 +58,8 @@ impl ShardKv {
         let refusal = self
             .refuse_wrong_primary(prepare.attempt.primary, &parts)
             .or_else(|| refuse_if_entry_is_full(rows, &self.options.limits))
-            .or_else(|| self.prepare_lock_conflict(prepare).map(key_locked));
+            .or_else(|| self.prepare_lock_conflict(prepare).map(key_locked))
+            .or_else(|| self.refuse_second_large_txn(prepare));
         if let Some(refusal) = refusal {
             return Ok(Err(refusal));
         }
@@ -118,9 +119,10 @@ impl ShardKv {
     }
 
     // The limits of a shard keep its final chunk within one message. That of the group bounds its memory, and
-    // the values that the `Finish` commands of one log entry touch, which cannot be refused.
+    // the values that the `Finish` commands of one log entry touch, which cannot be refused. A large
+    // transaction needs neither, because its intents never move and a group has only one such transaction.
     fn refuse_if_too_many_intents(&self, created: &[NewIntent]) -> Option<Reply> {
-        let first = created.first()?;
+        let first = created.first().filter(|new| !new.intent.part.is_large())?;
         // An intent repeats the keys that have a TTL, so one with long keys may never fit.
         let largest = created.iter().map(|new| new.intent.encoded_len()).max()?;
         let max = self.options.limits.intent_bytes_max as usize;
@@ -130,7 +132,7 @@ impl ShardKv {
         let in_shards = created.iter().find_map(|new| Some((new.shard, self.reached_shard_limit(new)?)));
         let (shard, limit) = in_shards.or_else(|| {
             let added = created.iter().map(|new| held_bytes(&new.intent)).sum();
-            let open = self.open_txns.values().flat_map(|open| open.intents.values());
+            let open = self.open_txns.values().flat_map(|open| open.small_intents());
             let used = self.open_txns.values().map(|open| open.held_bytes).sum();
             let capacity = self.options.limits.group_intent_bytes_max;
             let limit = reached_limit(first.intent.account, added, open, held_bytes, used, capacity)?;
@@ -149,13 +151,17 @@ impl ShardKv {
         let open = self.served_txns(new.shard).unwrap_or(&none);
         let check = |size: fn(&Intent) -> u64, used: u64, capacity: u64, unit: &str| {
             let added = size(&new.intent);
-            let limit =
-                reached_limit(new.intent.account, added, open.intents.values(), size, used, capacity)?;
+            let limit = reached_limit(new.intent.account, added, open.small_intents(), size, used, capacity)?;
             Some(format!("{limit} {unit} per shard"))
         };
         check(|_| 1, open.intents.len() as u64, limits.intents_max, "transactions")
             .or_else(|| {
-                check(|it| it.part.keys().count() as u64, open.locks.len() as u64, limits.locks_max, "locks")
+                check(
+                    |it| it.part.keys().count() as u64,
+                    open.locks.len() as u64 - open.large_locks,
+                    limits.locks_max,
+                    "locks",
+                )
             })
             .or_else(|| {
                 check(|it| it.encoded_len() as u64, open.intent_bytes, limits.intent_bytes_max, "bytes")
@@ -204,6 +210,8 @@ impl ShardKv {
         let mut batch = self.shard_batch(rows, shard);
         if resolution.verdict() != Verdict::Abort {
             let ops = intent.part.branch(resolution.verdict() == Verdict::Then);
+            let is_halved = intent.part.is_large() && mutants::is_injected(Mutant::LargeTxnPartlyApplied);
+            let ops = if is_halved { &ops[..ops.len() / 2] } else { ops };
             let Some(staged) = batch.at_time_of(&intent, |batch| batch.stage_writes(&intent, ops))? else {
                 // Deleting the intent would drop committed writes. The verdict comes from another node, so it
                 // must not stop the replica either: every replica would stop at this entry for good.

@@ -204,6 +204,7 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<v1::DeletePrefixResponse>(),
     message_kind::<kv_v1::PollLockRequest>(),
     message_kind::<kv_v1::PollLockResponse>(),
+    message_kind::<kv_v1::LargeCommandRequest>(),
 ];
 
 const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {

@@ -173,7 +173,7 @@ impl CommandHandler {
     async fn park_until_thaw(&self, routed: &RoutedCommand) -> bool {
         let bytes = routed.op.footprint().max(REQUEST_BYTES_MIN);
         let pool = self.context.env.memory.pool(Share::ThawWaits);
-        let Ok(_permit) = pool.try_acquire(routed.account, bytes) else { return false };
+        let Ok(_permit) = super::shares::try_acquire(pool, routed.account, bytes) else { return false };
         wait_for_thaw(&routed.group, routed.deadline).await
     }
 
@@ -240,6 +240,7 @@ impl CommandHandler {
         if is_nested(&op) {
             return Err(invalid(gid, "transactions cannot be nested: put the operations in the outer one"));
         }
+        op.large_txn().map_or(Ok(()), |txn| self.admit_large(&group, txn))?;
         let key = op.primary_key().ok_or_else(no_key)?;
         let shard = match self.context.topology.shard_count() {
             0 => return Err(self.not_hosted(gid)),

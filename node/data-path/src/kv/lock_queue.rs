@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::REQUEST_BYTES_MIN;
 use super::reservations::Scope;
-use super::shares::pool_refusal;
+use super::shares::{pool_refusal, try_acquire};
 use crate::code_probe;
 
 /// How often a ticket checks whether it still has to wait.
@@ -160,7 +160,7 @@ impl LockQueue {
                            and see `flotilla status` if it lasts";
             Reply { retry_after_ms: RETRY_AFTER_MS, ..Reply::refused(Code::Overloaded, message) }
         };
-        let permit = self.0.memory.try_acquire(account, bytes.max(REQUEST_BYTES_MIN));
+        let permit = try_acquire(&self.0.memory, account, bytes.max(REQUEST_BYTES_MIN));
         let permit = permit.map_err(|exhausted| pool_refusal(&exhausted, full))?;
         Ok(self.insert(claims, permit, wait_deadline).with_size(bytes))
     }

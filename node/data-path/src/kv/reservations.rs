@@ -552,7 +552,7 @@ impl CommandHandler {
 
 // This is not the pool of the lock queue, because the holder needs that one to commit.
 fn take_memory(memory: &MemoryBudget, account: Account, bytes: usize) -> Option<Permit> {
-    memory.pool(Share::ThawWaits).try_acquire(account, bytes.max(REQUEST_BYTES_MIN)).ok()
+    super::shares::try_acquire(memory.pool(Share::ThawWaits), account, bytes.max(REQUEST_BYTES_MIN)).ok()
 }
 
 pub(super) fn written_keys(op: &Op) -> impl Iterator<Item = &Bytes> {

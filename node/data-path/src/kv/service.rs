@@ -54,15 +54,25 @@ impl KvHandler {
     }
 }
 
+impl CommandHandler {
+    /// Serves a unary RPC with one command.
+    pub(super) async fn serve_command(
+        &self,
+        request: Request<CommandRequest>,
+    ) -> Result<Response<CommandResponse>, Status> {
+        let _in_flight = self.context.replicas.in_flight_calls().token();
+        let mut reply = self.for_request(&request)?.command(request.into_inner()).await;
+        complete_for_client(&mut reply, &self.context.topology, &self.context.replicas);
+        Ok(Response::new(CommandResponse { reply: Some(reply) }))
+    }
+}
+
 type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl ShardKvService for KvHandler {
     async fn command(&self, request: Request<CommandRequest>) -> Result<Response<CommandResponse>, Status> {
-        let _in_flight = self.context.replicas.in_flight_calls().token();
-        let mut reply = self.commands.for_request(&request)?.command(request.into_inner()).await;
-        complete_for_client(&mut reply, &self.context.topology, &self.context.replicas);
-        Ok(Response::new(CommandResponse { reply: Some(reply) }))
+        self.commands.serve_command(request).await
     }
 
     type CommandStreamStream = BoxStream<CommandStreamResponse>;

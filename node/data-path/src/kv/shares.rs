@@ -4,17 +4,28 @@
 //! directly or through any number of gateways.
 
 use flotilla_env::memory::{MemoryBudget, Share};
-use flotilla_env::resource::{Exhausted, Permit};
+use flotilla_env::resource::{Exhausted, Permit, Resource};
 use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_raft_store::GroupLimits;
-use flotilla_types::shares::Account;
+use flotilla_types::limits::COMMAND_BYTES_MAX;
+use flotilla_types::shares::{Account, UNMETERED};
 
 /// The retry delay suggested to a user who has reached a share.
 const RETRY_AFTER_MS: u64 = 10;
 
+/// Takes the memory for a request of `bytes`. A large transaction, which may exceed the pool, takes at most
+/// three quarters of it and nothing of its user's share. Small requests then go on, and other large ones wait.
+pub(super) fn try_acquire(pool: &Resource, account: Account, bytes: usize) -> Result<Permit, Exhausted> {
+    match bytes > COMMAND_BYTES_MAX {
+        true => pool.try_acquire(UNMETERED, bytes.min(pool.capacity() / 4 * 3)),
+        false => pool.try_acquire(account, bytes),
+    }
+}
+
 /// Charges a write of `bytes` to the share of `account`. Its group acquires the memory when it is proposed.
 pub(super) fn charge_write(memory: &MemoryBudget, account: Account, bytes: usize) -> Result<Permit, Reply> {
     let pool = memory.pool(Share::Proposals);
+    let account = if bytes > COMMAND_BYTES_MAX { UNMETERED } else { account };
     // The user must not fill the queue of one group, which has half of the pool.
     let capacity = pool.usable() / 2;
     let bytes_min = capacity / GroupLimits::default().queue_proposals_max;

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_env::blocking::poll_blocking_if;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, Command, Reply, ShardPhase, TaggedReply, command};
 use flotilla_shardkv::ShardKv;
@@ -175,6 +176,7 @@ impl CommandHandler {
         let task = self.context.env.spawner.run(async move {
             let op = routed.op.clone();
             let work = Box::pin(handler.write_single(&mut routed));
+            let work = poll_blocking_if(op.large_txn().is_some(), work).boxed();
             with_counted_reply(&handler.quota, gid, &op, work).await
         });
         task.map(move |reply| reply.unwrap_or_else(|| timed_out(gid))).boxed()
@@ -186,7 +188,9 @@ impl CommandHandler {
         let handler = self.clone();
         let gid = routed.gid();
         let mut routed = routed.clone();
-        let task = self.context.env.spawner.run(async move { handler.wait_and_write(&mut routed).await });
+        let is_large = routed.op.large_txn().is_some();
+        let work = Box::pin(async move { handler.wait_and_write(&mut routed).await });
+        let task = self.context.env.spawner.run(poll_blocking_if(is_large, work));
         task.map(move |result| match result {
             Some(Ok(reply)) => reply,
             Some(Err(refusal)) => Reply { gid: gid.get(), ..refusal },

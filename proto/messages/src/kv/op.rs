@@ -31,6 +31,14 @@ impl Op {
         }
     }
 
+    /// Returns the operation if it is a [large](super::Txn::is_large) transaction.
+    pub fn large_txn(&self) -> Option<&super::Txn> {
+        match &self.kind {
+            Some(Kind::Txn(txn)) if txn.is_large() => Some(txn),
+            _ => None,
+        }
+    }
+
     /// See [`Kind::is_read_only`]. False if the kind is missing.
     pub fn is_read_only(&self) -> bool {
         self.kind.as_ref().is_some_and(Kind::is_read_only)
@@ -50,7 +58,8 @@ impl Op {
     pub fn is_internal(&self) -> bool {
         match &self.kind {
             Some(Kind::Txn(txn)) => {
-                txn.compares.iter().any(|compare| is_reserved(&compare.key))
+                txn.is_large()
+                    || txn.compares.iter().any(|compare| is_reserved(&compare.key))
                     || txn.ops().any(Self::is_internal)
             }
             Some(Kind::Get(get)) if get.any_type => true,

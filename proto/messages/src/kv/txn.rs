@@ -10,6 +10,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use flotilla_types::limits::TxnLimits;
 use flotilla_types::slot::slot_of_key;
 use flotilla_types::{ShardId, shard_of_key};
 
@@ -39,6 +40,33 @@ impl Txn {
     /// Returns the number of comparisons and operations.
     pub fn op_count(&self) -> usize {
         self.compares.len() + self.then_ops.len() + self.else_ops.len()
+    }
+
+    /// Returns whether the transaction may exceed [`TxnLimits::PUBLIC`].
+    pub fn is_large(&self) -> bool {
+        self.large_bytes_max != 0
+    }
+
+    /// Returns the limits that the state machine applies to the transaction.
+    pub fn limits(&self) -> TxnLimits {
+        let bytes = TxnLimits::LARGE.bytes.min(self.large_bytes_max as usize);
+        if self.is_large() { TxnLimits { bytes, ..TxnLimits::LARGE } } else { TxnLimits::PUBLIC }
+    }
+
+    /// Describes how the transaction exceeds `limits`, if it does.
+    pub fn excess(&self, limits: TxnLimits) -> Option<String> {
+        let compared = self.compares.iter().map(|compare| match &compare.condition {
+            Some(Condition::Value(value)) => value.len(),
+            _ => 0,
+        });
+        let values = self.ops().flat_map(|op| &op.kind).flat_map(Kind::values).map(<[u8]>::len);
+        let bytes: usize = self.keys().map(Bytes::len).chain(compared).chain(values).sum();
+        let ops = self.op_count();
+        let (size, max, unit) = match ops > limits.ops() {
+            true => (ops, limits.ops(), "comparisons and operations"),
+            false => (bytes, limits.bytes, "bytes of keys and values"),
+        };
+        (size > max).then(|| format!("the transaction has {size} {unit}, which exceeds the limit of {max}"))
     }
 
     /// Returns the size by which memory and time are granted to the transaction. Many small operations cost
@@ -134,6 +162,7 @@ impl Txn {
         for part in parts.values_mut() {
             part.ignores_created = self.ignores_created;
             part.stale_after_ms = self.stale_after_ms;
+            part.large_bytes_max = self.large_bytes_max;
         }
         parts
     }

@@ -6,7 +6,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotilla_env::blocking::blocking_if;
 use flotilla_proto::raft_v1 as pb;
+use flotilla_types::limits::{COMMAND_BYTES_MAX, LARGE_COMMAND_BYTES_MAX};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
@@ -53,7 +55,8 @@ impl Outgoing {
     /// Starts the next message.
     pub fn start(&mut self, message: &pb::Appends) {
         assert!(!self.has_unsent(), "the fragments of two messages must not mix");
-        self.unsent = message.encode_to_vec().into();
+        self.unsent =
+            blocking_if(message.encoded_len() > COMMAND_BYTES_MAX, || message.encode_to_vec()).into();
     }
 
     /// Returns the next fragment, unless the window is full. A stream may always have one in flight, so that
@@ -106,7 +109,7 @@ impl Incoming {
     pub fn push(&mut self, fragment: &pb::Fragment) -> Option<Vec<pb::TaggedAppend>> {
         self.received_count += 1;
         if fragment.number != self.received_count
-            || self.message.len() + fragment.data.len() > RAFT_MESSAGE_BYTES_MAX
+            || self.message.len() + fragment.data.len() > RAFT_MESSAGE_BYTES_MAX + LARGE_COMMAND_BYTES_MAX
             || (fragment.data.len() < FRAGMENT_BYTES_MIN && !fragment.is_last)
         {
             return None;

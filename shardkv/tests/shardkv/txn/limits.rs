@@ -158,6 +158,18 @@ fn full_log_entry_refuses_prepare_but_not_finish() {
 }
 
 #[test]
+fn group_prepares_one_large_transaction_at_a_time_beside_the_limits_of_the_others() {
+    let mut fixture =
+        Fixture::with_limits(KvLimits { intent_bytes_max: 1000, locks_max: 1, ..KvLimits::default() });
+    let large = |key| Txn { large_bytes_max: 1 << 20, ..ops(vec![put(key, &[1; 2000], 0), get(P)]) };
+    let codes = [large(A), large(A2), ops(vec![put(A3, b"", 0), get(P)])].map(|txn| fixture.try_prepare(txn));
+    assert_eq!(codes, [Code::Ok, Code::Overloaded, Code::Ok]);
+    let first = fixture.cluster.open_intents()[0];
+    fixture.cluster.finish(first, Verdict::Abort);
+    assert_eq!(fixture.try_prepare(large(A2)), Code::Ok);
+}
+
+#[test]
 fn prepare_that_can_never_fit_is_not_told_to_retry() {
     let mut fixture = Fixture::with_limits(KvLimits { intent_bytes_max: 1000, ..KvLimits::default() });
     assert_eq!(fixture.try_prepare(ops(vec![put(A, &[1; 1000], 0), get(P)])), Code::TooLarge);

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Backoff;
+use flotilla_env::blocking::poll_blocking_if;
 use flotilla_env::failpoints::failpoint;
 use flotilla_env::resource::{Permit, Resource};
 use flotilla_proto::kv_v1::command::{self, TxnResult};
@@ -40,7 +41,7 @@ use crate::kv::command_handler::{CommandHandler, RoutedCommand, TIMEOUT_MAX};
 use crate::kv::lock_queue::Ticket;
 use crate::kv::quota::with_counted_reply;
 use crate::kv::reply::{invalid, read_refusal, timed_out};
-use crate::kv::shares::pool_refusal;
+use crate::kv::shares::{pool_refusal, try_acquire};
 
 /// The bounds on how long a parallel attempt waits for locks. Within them it outwaits a `Finish` in flight.
 const PARALLEL_LOCK_WAIT_MIN: Duration = Duration::from_millis(5);
@@ -66,7 +67,7 @@ pub(super) struct Request {
     pub parts: Parts,
     /// The limits of a step that may wait long. They leave time to tell the client that nothing was written.
     pub limits: StepLimits,
-    /// The size of `_permit`.
+    /// The size for which it has `_permit`.
     bytes: usize,
     _permit: Permit,
     _in_flight: TaskTrackerToken,
@@ -138,6 +139,7 @@ impl CommandHandler {
                         true => request.read().boxed(),
                         false => request.run_attempts().boxed(),
                     };
+                    let work = poll_blocking_if(request.txn.is_large(), work).boxed();
                     let reply =
                         with_counted_reply(&request.handler.quota, gid, &request.routed.op, work).await;
                     // The client may have disconnected.
@@ -160,7 +162,7 @@ impl CommandHandler {
         check_leader(&routed.group)?;
         let bytes = txn.footprint().max(REQUEST_BYTES_MIN);
         let full = || overloaded("this node is coordinating too many transactions");
-        let permit = self.context.transactions.0.coordinators.try_acquire(routed.account, bytes);
+        let permit = try_acquire(&self.context.transactions.0.coordinators, routed.account, bytes);
         let _permit = permit.map_err(|exhausted| pool_refusal(&exhausted, full))?;
         let lock_deadline = routed.time_at(8);
         let deadline = routed.wait_deadline();

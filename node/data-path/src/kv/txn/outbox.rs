@@ -15,7 +15,7 @@ use flotilla_proto::identity::with_identity;
 use flotilla_proto::kv_v1::txn_service_client::TxnServiceClient;
 use flotilla_proto::kv_v1::{TxnStep, TxnStepResult, TxnStepsRequest};
 use flotilla_types::ClusterId;
-use flotilla_types::limits::{COMMAND_BYTES_MAX, MESSAGE_COMMANDS_MAX};
+use flotilla_types::limits::{LARGE_COMMAND_BYTES_MAX, MESSAGE_COMMANDS_MAX};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prost::Message;
@@ -119,8 +119,8 @@ impl Outbox {
         let service = self.0.env.network.connect(address, ConnectionClass::Client);
         let service = service.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut client = TxnServiceClient::new(service)
-            .max_decoding_message_size(COMMAND_BYTES_MAX)
-            .max_encoding_message_size(COMMAND_BYTES_MAX);
+            .max_decoding_message_size(LARGE_COMMAND_BYTES_MAX)
+            .max_encoding_message_size(LARGE_COMMAND_BYTES_MAX);
         let request = with_identity(ReceiverStream::new(messages), Some(self.0.cluster));
         let opening: BoxFuture<'static, _> = Box::pin(async move { client.steps(request).await });
         let mut responses = opening.await?.into_inner();

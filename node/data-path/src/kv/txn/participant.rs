@@ -2,15 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use flotilla_env::blocking::poll_blocking_if;
 use flotilla_env::failpoints::failpoint;
 use flotilla_proto::kv_v1::command::{self, TxnResult};
 use flotilla_proto::kv_v1::txn::{Finish, Inquire, Prepare, PrepareVote, ReadVote, Verdict};
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_proto::kv_v1::{
-    Code, Command, Consistency, Contender, Holder, Query, QueryResult, Reply, Txn, TxnStep, TxnStepResult,
+    Code, Command, Consistency, Contender, Holder, Op, Query, QueryResult, Reply, Txn, TxnStep, TxnStepResult,
 };
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
+use flotilla_types::cluster_version::SECOND;
+use flotilla_types::limits::{COMMAND_BYTES_MAX, TxnLimits};
 use flotilla_types::shares::UNMETERED;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use futures::future::join_all;
@@ -30,7 +33,7 @@ const THROTTLE_TIME: Duration = Duration::from_millis(200);
 impl CommandHandler {
     /// Executes a step once on the local replica of its group, which must be the leader.
     pub(super) async fn execute_step(&self, step: &TxnStep) -> TxnStepResult {
-        match self.try_step(step).await {
+        match poll_blocking_if(large_part(step).is_some(), std::pin::pin!(self.try_step(step))).await {
             Ok(result) => result,
             Err(refusal) if matches!(refusal.code(), Code::WrongGroup | Code::NotReady) => {
                 TxnStepResult { redirects: self.redirects(step).unwrap_or_default(), ..refused_step(refusal) }
@@ -46,6 +49,7 @@ impl CommandHandler {
         if self.context.topology.shard_count() == 0 {
             return Err(wrong_leader(gid, None));
         }
+        large_part(step).map_or(Ok(()), |part| self.admit_large(&group, part))?;
         let lock_wait = Duration::from_millis(step.lock_wait_ms.into()).min(TIMEOUT_MAX);
         let mut result = TxnStepResult { reply: Some(Reply::ok()), ..TxnStepResult::default() };
         match step.kind.as_ref().ok_or_else(|| invalid(gid, crate::kv::stream::EMPTY_OR_UNKNOWN))? {
@@ -70,6 +74,22 @@ impl CommandHandler {
             }
         }
         Ok(result)
+    }
+
+    /// Checks that this node has the memory for a large transaction, and that the group has the disk space.
+    pub(in crate::kv) fn admit_large(&self, group: &Group<ShardKv>, txn: &Txn) -> Result<(), Reply> {
+        check_leader(group)?;
+        let gid = group.id().gid;
+        if let Some(excess) = txn.excess(TxnLimits::of_node(self.context.env.memory.limit_bytes(), SECOND)) {
+            let node = self.context.identity.node;
+            let message = format!(
+                "{excess} on node {node}, which leads group {gid}: split it, or raise --memory-limit-bytes \
+                 on every node"
+            );
+            return Err(Reply { gid: gid.get(), ..Reply::refused(Code::TooLarge, message) });
+        }
+        let is_bulk = txn.ops().any(Op::adds_data) && txn.encoded_len() > COMMAND_BYTES_MAX;
+        crate::disk::bulk_refusal(group).filter(|_| is_bulk).map_or(Ok(()), Err)
     }
 
     // A refusal names one shard only. With all of them, the sender regroups in one round trip.
@@ -109,6 +129,8 @@ impl CommandHandler {
         let mut ticket = self.context.transactions.locks().enter_prepare(prepare, wait_deadline)?;
         let result = loop {
             ticket.wait(group, |machine| machine.prepare_lock_conflict(prepare)).await?;
+            // The refusal would otherwise cost a large entry.
+            group.machine().refuse_second_large_txn(prepare).map_or(Ok(()), Err)?;
             let now_ms = group.command_timestamp().await;
             let now_ms = self.context.transactions.reservations().timestamp(group.id().gid, holder, now_ms);
             if let Err(refusal) = self.context.replicas.write_pauses.check_prepare(group.id().gid) {
@@ -267,6 +289,14 @@ impl Transactions {
         })?;
         self.0.latencies.record(gid, started.elapsed());
         Ok(())
+    }
+}
+
+/// Returns the part of a large transaction that `step` prepares or reads.
+pub(super) fn large_part(step: &TxnStep) -> Option<&Txn> {
+    match &step.kind {
+        Some(Kind::Prepare(Prepare { part, .. }) | Kind::Read(part)) if part.is_large() => Some(part),
+        _ => None,
     }
 }
 

@@ -64,9 +64,10 @@ impl Request {
         };
         let mut evaluations = BTreeMap::new();
         let mut checks = Parts::new();
+        let large_bytes_max = self.txn.large_bytes_max;
         for ReadVote { shard, evaluation, unchanged } in votes {
             evaluations.insert(ShardId(shard), evaluation);
-            checks.insert(ShardId(shard), Txn { compares: unchanged, ..Txn::default() });
+            checks.insert(ShardId(shard), Txn { compares: unchanged, large_bytes_max, ..Txn::default() });
         }
         if !is_one_group && !mutants::is_injected(Mutant::ReadTxnSkipsValidation) {
             let txns = &self.handler.context.transactions;

@@ -3,16 +3,20 @@
 use std::collections::VecDeque;
 use std::pin::pin;
 
+use flotilla_env::blocking::poll_blocking_if;
 use flotilla_proto::kv_v1::txn_service_server::TxnService;
-use flotilla_proto::kv_v1::{TxnStep, TxnStepResult, TxnStepsRequest, TxnStepsResponse};
+use flotilla_proto::kv_v1::{
+    CommandResponse, LargeCommandRequest, TxnStep, TxnStepResult, TxnStepsRequest, TxnStepsResponse,
+};
 use flotilla_server::quota::MemoryPermit;
-use flotilla_types::limits::{COMMAND_BYTES_MAX, MESSAGE_COMMANDS_MAX};
+use flotilla_types::limits::{COMMAND_BYTES_MAX, LARGE_COMMAND_BYTES_MAX, MESSAGE_COMMANDS_MAX};
 use futures::stream::{FuturesUnordered, StreamExt};
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::participant::large_part;
 use super::{refused_step, results_too_large};
 use crate::kv::command_handler::CommandHandler;
 use crate::kv::stream::too_many_commands;
@@ -22,8 +26,8 @@ use crate::kv::stream::too_many_commands;
 const IN_FLIGHT_MAX: usize = 8192;
 /// The maximum size of a message with several results.
 const SHARED_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
-/// The maximum size of a result, which leaves space for its tag and length.
-const RESULT_BYTES_MAX: usize = COMMAND_BYTES_MAX - 32;
+/// The space that a result leaves in a message for its tag and length.
+const RESULT_FRAME_BYTES: usize = 32;
 
 /// Implements `TxnService`.
 pub struct TxnHandler(pub CommandHandler);
@@ -48,6 +52,14 @@ impl TxnService for TxnHandler {
         let serving = serve(handler, request.into_inner(), sender);
         self.0.context.env.spawner.spawn(self.0.context.replicas.in_flight_calls().track_future(serving));
         Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+
+    async fn large_command(
+        &self,
+        request: Request<LargeCommandRequest>,
+    ) -> Result<Response<CommandResponse>, Status> {
+        let request = request.map(|request| request.command);
+        poll_blocking_if(true, Box::pin(self.0.serve_command(request))).await
     }
 }
 
@@ -103,7 +115,8 @@ async fn serve(
 async fn execute(handler: &CommandHandler, step: TxnStep) -> Unsent {
     let mut result = handler.execute_step(&step).await;
     let bytes = result.encoded_len();
-    if bytes > RESULT_BYTES_MAX {
+    let bytes_max = if large_part(&step).is_some() { LARGE_COMMAND_BYTES_MAX } else { COMMAND_BYTES_MAX };
+    if bytes + RESULT_FRAME_BYTES > bytes_max {
         result = refused_step(results_too_large());
     }
     result.tag = step.tag;
