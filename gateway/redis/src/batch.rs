@@ -19,8 +19,6 @@ use super::overlay::{Overlay, Stop};
 use super::pubsub::Published;
 use super::value::Value;
 
-/// The memory that the replies of one run may take.
-pub(super) const REPLY_BYTES_MAX: usize = 48 * 1024 * 1024;
 /// With replies of this size, a run leaves its remaining batches for the next one.
 const REPLY_BYTES_SOFT_MAX: usize = 8 * 1024 * 1024;
 /// After this time, a run leaves its remaining batches for the next one.
@@ -193,8 +191,8 @@ fn run_one(
     overlay.select(batch.database);
     let mut replies = Vec::with_capacity(batch.actions.len());
     for action in &batch.actions {
-        if Instant::now() >= deadline {
-            let message = "the request did not finish in 10 seconds and had no effect: retry, or split it";
+        if Instant::now() >= deadline + overlay.earned_time() {
+            let message = "the request did not finish in time and had no effect: retry, or split it";
             return Err(overlay.exceed(Error::new(Reason::Overloaded, message)));
         }
         overlay.effects().published.action = replies.len();

@@ -7,14 +7,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::overlay::Stop;
 pub(crate) use super::overlay::{Collection, Type};
-use super::overlay::{LOADED_BYTES_MAX, Stop};
 pub(crate) use super::tree::Entry;
 use super::value::Value;
 use super::working_memory::DECODED_ELEMENT_BYTES;
-
-/// The most entries that one read returns. Small ones take much more memory than their pages.
-const READ_ENTRIES_MAX: usize = 1 << 20;
 
 /// Returns the failure of a command that cannot decode an entry.
 pub(super) fn corrupt() -> Stop {
@@ -76,10 +73,6 @@ impl Collection<'_> {
 
     pub fn entries(&mut self, ranks: Range<usize>) -> Result<Vec<Entry>, Stop> {
         let count = ranks.end.min(self.len()).saturating_sub(ranks.start);
-        if count > READ_ENTRIES_MAX {
-            let message = format!("ERR the request reads more than {READ_ENTRIES_MAX} elements: split it");
-            return Err(Stop::Abort(Value::error(message)));
-        }
         self.charge_entries(count)?;
         self.read(|tree, pages| tree.entries(pages, ranks))
     }
@@ -92,7 +85,9 @@ impl Collection<'_> {
     fn charge_entries(&mut self, count: usize) -> Result<(), Stop> {
         let average_bytes = self.tree().average_bytes();
         // The entries may be far smaller than the average, and a run cannot load more anyway.
-        self.charge(count * DECODED_ELEMENT_BYTES + count.saturating_mul(average_bytes).min(LOADED_BYTES_MAX))
+        self.charge(
+            count * DECODED_ELEMENT_BYTES + count.saturating_mul(average_bytes).min(self.loaded_bytes_max()),
+        )
     }
 
     pub fn insert(&mut self, key: Bytes, value: Bytes) -> Result<Option<Bytes>, Stop> {

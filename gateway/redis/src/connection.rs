@@ -50,11 +50,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::batch::{AtomicBatch, BatchOutcome};
 use super::blocking;
-use super::command::{Flags, Request};
+use super::command::{self, Flags, Request};
 use super::connection_state::ConnectionState;
 use super::dispatch;
 use super::error::OutcomeUnknown;
 use super::executor::Executor;
+use super::limits::request_bytes_max;
 use super::metrics::RedisMetrics;
 use super::output::Output;
 use super::parser::{Parser, ProtocolError, Sender, request_bytes};
@@ -250,6 +251,7 @@ struct Connection<'a> {
     /// Copies of the connection's state, which a barrier borrows while it runs.
     protocol: Protocol,
     is_authenticated: bool,
+    is_in_multi: bool,
 }
 
 impl<'a> Connection<'a> {
@@ -271,7 +273,7 @@ impl<'a> Connection<'a> {
             metrics,
             admitting_until: Some(Box::pin(admitting_until)),
             input: VecDeque::new(),
-            parser: Parser::default(),
+            parser: Parser::new(request_bytes_max(executor.gateway())),
             has_waited_for_memory: false,
             permits: Vec::new(),
             pipeline: Pipeline::default(),
@@ -281,6 +283,7 @@ impl<'a> Connection<'a> {
             stall: None,
             protocol: Protocol::default(),
             is_authenticated: false,
+            is_in_multi: false,
         }
     }
 
@@ -420,13 +423,18 @@ impl<'a> Connection<'a> {
     fn is_output_full(&self) -> bool {
         let bytes_max = if self.is_authenticated { OUTPUT_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX };
         let unsent_bytes = self.output.unsent_bytes();
-        unsent_bytes >= bytes_max || unsent_bytes >= LARGE_BYTES && !self.quota.has_memory(0)
+        unsent_bytes >= bytes_max || unsent_bytes >= LARGE_BYTES && self.lacks_memory()
+    }
+
+    /// After `MULTI`, the replies are short, and only reading on until `EXEC` frees the queue's memory.
+    fn lacks_memory(&self) -> bool {
+        !self.is_in_multi && !self.quota.has_memory(0)
     }
 
     /// A read does not fail for lack of memory, so a connection that is short of it runs one command at a
     /// time.
     fn can_admit(&self) -> bool {
-        let has_memory = self.pipeline.is_empty() || self.quota.has_memory(0);
+        let has_memory = self.pipeline.is_empty() || !self.lacks_memory();
         self.is_admitting() && self.pipeline.can_admit() && has_memory && !self.is_output_full()
     }
 
@@ -484,7 +492,7 @@ impl<'a> Connection<'a> {
             match self.parser.parse(&mut rest, sender) {
                 Ok(Some(arguments)) => self.admit_one(state, arguments),
                 Ok(None) => {}
-                Err(error) => self.on_protocol_error(error),
+                Err(error) => self.on_protocol_error(state, error),
             }
             consumed += rest_bytes - rest.len();
         }
@@ -499,6 +507,7 @@ impl<'a> Connection<'a> {
         self.has_waited_for_memory = false;
         let bytes = request_bytes(&arguments);
         let (command, step) = dispatch::admit(state, arguments);
+        self.is_in_multi = state.transaction.queued().is_some();
         // The client cannot receive the reply, and the read could be of a large value.
         if self.socket_state == SocketState::Failed
             && command.is_some_and(|it| it.flags.contains(Flags::READONLY))
@@ -509,7 +518,12 @@ impl<'a> Connection<'a> {
         self.pipeline.push(step, bytes, timer);
     }
 
-    fn on_protocol_error(&mut self, error: ProtocolError) {
+    fn on_protocol_error(&mut self, state: &ConnectionState, error: ProtocolError) {
+        if let ProtocolError::RequestTooLarge(_) = error {
+            let command = self.parser.command_name().and_then(|name| command::find(name));
+            let name = command.map_or("unknown", |command| command.name);
+            self.quota.report_oversized(state.caller(), name, &error.to_string());
+        }
         if error != ProtocolError::Http {
             return self.refuse(format!("ERR Protocol error: {error}"));
         }

@@ -81,8 +81,8 @@ fn admit_request(state: &mut ConnectionState, request: Request) -> Result<Step, 
         return Ok(Step::Reply(reply));
     }
     if is_in_transaction && !flags.contains(Flags::IMMEDIATE) {
-        let quota = state.call().quota;
-        return state.transaction.push(request, &quota).map(Step::Reply);
+        let (call, executor) = (state.call(), state.executor().clone());
+        return state.transaction.push(request, executor.gateway(), &call).map(Step::Reply);
     }
     Ok(match (handler, name) {
         // These use only the state of the transaction, which no request in flight needs.

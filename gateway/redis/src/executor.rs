@@ -21,6 +21,7 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Compare, Txn};
 use flotilla_server::quota::SCRIPT_THREADS;
 use flotilla_types::keys::split_database;
+use flotilla_types::limits::TxnLimits;
 use flotilla_types::shares::ResourceKind;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use parking_lot::Mutex;
@@ -29,11 +30,14 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::batch::{self, Action, AtomicBatch, BatchOutcome};
 use super::blocking::Blocking;
 use super::group_commit::{Form, Queues};
+use super::limits::{self, LARGE_TIME_MAX, Limits};
 use super::optimistic::Execution;
 use super::overlay::Overlay;
 use super::page_cache::PageCache;
+use super::parser::request_bytes;
 use super::pubsub::Outbox;
 use super::tree::Page;
+use super::working_memory::Meter;
 
 /// How long a script must have run before it is reported as its user's use of a thread.
 const SLOW_SCRIPT: Duration = Duration::from_millis(100);
@@ -61,6 +65,9 @@ struct Inner {
     outbox: Outbox,
     pages: Arc<PageCache>,
     script_threads: Resource,
+    /// Admits one [large](limits) request at a time.
+    large_requests: Resource,
+    large_request_at: Mutex<Option<Instant>>,
     large_reply_at: Mutex<Option<Instant>>,
 }
 
@@ -73,6 +80,8 @@ impl Executor {
             queues: Queues::default(),
             blocking: Blocking::default(),
             script_threads: Resource::new(SCRIPT_THREADS),
+            large_requests: Resource::new(1),
+            large_request_at: Mutex::default(),
             large_reply_at: Mutex::default(),
         }))
     }
@@ -98,8 +107,25 @@ impl Executor {
         self.gateway().env().memory.pool(Share::Scripts)
     }
 
+    /// Calls [`Meter::acquire_large`] for the user of `call`.
+    pub async fn admit_large_request(&self, call: &Call) -> Result<Meter, Error> {
+        let acquire =
+            Meter::acquire_large(self.working_memory(), &self.0.large_requests, call.caller.account());
+        let meter = Box::pin(acquire).await?;
+        *self.0.large_request_at.lock() = Some(Instant::now());
+        Ok(meter)
+    }
+
+    /// Returns whether a window that arrived at `started`, and has run out of time, should go on waiting
+    /// because a large request may have kept its keys busy.
+    pub fn may_have_waited_for_large_request(&self, started: Instant) -> bool {
+        let is_recent = |at: Instant| at.elapsed() < LARGE_TIME_MAX;
+        is_recent(started) && self.0.large_request_at.lock().is_some_and(is_recent)
+    }
+
     pub fn new_overlay(&self) -> Overlay {
-        Overlay::with_cache(self.now_ms(), Arc::clone(&self.0.pages), self.gateway().env().random.next_u64())
+        let seed = self.gateway().env().random.next_u64();
+        Overlay::with_cache(self.now_ms(), Arc::clone(&self.0.pages), seed, Limits::ordinary(self.gateway()))
     }
 
     /// Returns the node's Unix time in milliseconds.
@@ -137,7 +163,8 @@ impl Executor {
             None if may_share => Box::pin(self.0.queues.submit(self, window, form)).await,
             None => Execution::new(self, window, first.call.deadline()).finish().await,
         };
-        for outcome in &mut outcomes {
+        for (batch, outcome) in window.iter().zip(&mut outcomes) {
+            limits::report(batch, outcome);
             if let BatchOutcome::Done(replies) = outcome {
                 if is_mixed && replies.iter().any(|reply| batch::reply_bytes(reply) >= LARGE_REPLY_BYTES) {
                     *self.0.large_reply_at.lock() = Some(Instant::now());
@@ -189,6 +216,14 @@ impl Executor {
                 ops.extend(direct.ops);
             }
         }
+        let _memory = match is_large(batches, &ops) {
+            false => None,
+            true if batches.len() > 1 || !suits_transaction(&ops) => return None,
+            true => match self.admit_large_request(&first.call).await {
+                Ok(memory) => Some(memory),
+                Err(error) => return Some(vec![BatchOutcome::Failed(error)]),
+            },
+        };
         let started = Instant::now();
         let result = if first.watches.is_empty() && ops.len() == 1 {
             self.send_ops(&first.call, ops).await
@@ -335,7 +370,14 @@ pub(super) fn txn(compares: Vec<Compare>, ops: Vec<Kind>) -> Txn {
         else_ops: Vec::new(),
         ignores_created: true,
         stale_after_ms: 0,
+        large_bytes_max: 0,
     }
+}
+
+/// Returns whether `ops`, the direct form of `batches`, exceed the ordinary limits.
+fn is_large(batches: &[Arc<AtomicBatch>], ops: &[Kind]) -> bool {
+    let bytes: usize = batch::actions(batches).map(|action| request_bytes(&action.request.args)).sum();
+    ops.len() > TxnLimits::PUBLIC.ops() || bytes > TxnLimits::PUBLIC.bytes
 }
 
 /// Returns whether `ops` should be one transaction, which cannot contain a compare-and-set.

@@ -137,7 +137,8 @@ impl Queues {
         window: &[Arc<AtomicBatch>],
         form: Form,
     ) -> Vec<BatchOutcome> {
-        let deadline = window[0].call.deadline();
+        let started = Instant::now();
+        let mut deadline = window[0].call.deadline();
         loop {
             let (outcomes, receiver) = oneshot::channel();
             let waiter = Waiter {
@@ -157,7 +158,12 @@ impl Queues {
                 let error = Error::new(Reason::OutcomeUnknown, "the node shut down during the request");
                 vec![BatchOutcome::Failed(error); window.len()]
             });
-            if !outcomes.is_empty() {
+            if matches!(outcomes.first(), Some(BatchOutcome::Failed(error)) if *error == contended())
+                && window[0].call.deadline.is_none()
+                && executor.may_have_waited_for_large_request(started)
+            {
+                deadline = window[0].call.deadline();
+            } else if !outcomes.is_empty() {
                 return outcomes;
             }
         }

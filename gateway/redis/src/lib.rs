@@ -35,6 +35,8 @@ mod forecast;
 mod group_commit;
 mod hashes;
 mod keys;
+mod large;
+mod limits;
 mod lister;
 mod lists;
 mod members;

@@ -15,8 +15,9 @@ use flotilla_proto::v1::Entry;
 use flotilla_types::keys::{database_prefix, split_database};
 use tokio::time::Instant;
 
+use super::limits::Limits;
 use super::overlay::Listing;
-use super::server::keyspace::{RETURNED_KEYS_MAX, SKEW_MS_MAX, readable_prefixes};
+use super::server::keyspace::{SKEW_MS_MAX, readable_prefixes};
 
 /// The keys that one scan for several prefixes may examine for each of them, before they are scanned apart.
 const SHARED_SCAN_KEYS_PER_PREFIX: usize = 100;
@@ -77,9 +78,10 @@ impl Lister {
         call: &Call,
         prefixes: BTreeSet<Bytes>,
         listing: &mut Listing,
+        limits: &Limits,
         deadline: Instant,
     ) -> Result<(), Error> {
-        listing.check_limit()?;
+        listing.check_limit(limits)?;
         if self.reader.is_none() {
             let databases: BTreeSet<u8> =
                 prefixes.iter().filter_map(|it| Some(split_database(it)?.0)).collect();
@@ -95,23 +97,27 @@ impl Lister {
             if lengths.range(..=entry.key.len()).any(|length| prefixes.contains(&entry.key[..*length])) {
                 listing.insert(&entry.key, expires_at_ms.is_some());
             }
-            if listing.check_limit().is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if listing.check_limit(limits).is_ok() {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
         };
         let mut is_complete = false;
         if let Some(common) = common_prefix(call, &prefixes) {
             reader.visit_only(common);
-            let limit = RETURNED_KEYS_MAX.min(prefixes.len() * SHARED_SCAN_KEYS_PER_PREFIX);
+            let limit = limits.listed_keys.min(prefixes.len() * SHARED_SCAN_KEYS_PER_PREFIX);
             is_complete = reader.visit_keys(limit, &mut visit).await?.is_some();
         }
         for prefix in prefixes.iter().filter(|_| !is_complete) {
             if Instant::now() >= deadline {
-                let message = "KEYS or SCAN did not finish in 10 seconds, and the request had no effect: \
+                let message = "KEYS or SCAN did not finish in time, and the request had no effect: \
                                retry, or use fewer patterns";
                 return Err(Error::new(Reason::Overloaded, message));
             }
             reader.visit_only(prefix.clone());
-            if reader.visit_keys(RETURNED_KEYS_MAX, &mut visit).await?.is_none() {
-                return Err(Listing::too_large());
+            if reader.visit_keys(limits.listed_keys, &mut visit).await?.is_none() {
+                return Err(Listing::too_large(limits));
             }
         }
         let passed_ms = reader.passed_deadline_ms().await?;

@@ -8,13 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_gateway::{Call, Error, Reason};
+use flotilla_gateway::{Call, Error, Gateway, Reason};
 use flotilla_proto::kv_v1::Compare;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::{ClientQuota, MemoryPermit};
 use flotilla_types::keys::database_key;
-use flotilla_types::limits::{TXN_KEYS_MAX, TXN_OPS_MAX};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 
@@ -24,12 +23,9 @@ use super::connection_state::ConnectionState;
 use super::dispatch::{self, ReplyForm, Step};
 use super::error::{self, OutcomeUnknown};
 use super::executor::Executor;
+use super::limits::request_bytes_max;
 use super::parser::request_bytes;
 use super::value::Value;
-
-/// The limits of the commands that one transaction queues.
-const QUEUED_COMMANDS_MAX: usize = TXN_OPS_MAX;
-const QUEUED_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 const CONTROL: Flags = Flags::NOSCRIPT.union(Flags::FAST);
 
@@ -88,18 +84,20 @@ impl Transaction {
     ///
     /// # Errors
     /// Returns the error reply if the queue is full.
-    pub fn push(&mut self, request: Request, quota: &ClientQuota) -> Result<Value, Value> {
+    pub fn push(&mut self, request: Request, gateway: &Gateway, call: &Call) -> Result<Value, Value> {
         if !self.is_aborted {
             let bytes = request_bytes(&request.args);
-            if self.queued() >= Some(QUEUED_COMMANDS_MAX) || self.queued_bytes + bytes > QUEUED_BYTES_MAX {
-                return Err(Value::error(format!(
-                    "ERR a transaction may queue {QUEUED_COMMANDS_MAX} commands and {QUEUED_BYTES_MAX} \
-                     bytes: split it"
-                )));
+            let (commands_max, bytes_max) = (gateway.txn_limits().ops(), request_bytes_max(gateway));
+            if self.queued() >= Some(commands_max) || self.queued_bytes + bytes > bytes_max {
+                let error = format!(
+                    "a transaction may queue {commands_max} commands and {bytes_max} bytes: split it"
+                );
+                call.quota.report_oversized(&call.caller, "exec", &error);
+                return Err(Value::error(format!("ERR {error}")));
             }
             self.selected_database = request.selected_database().or(self.selected_database);
             self.queued_bytes += bytes;
-            self.count_memory(bytes, quota);
+            self.count_memory(bytes, &call.quota);
             self.queue.get_or_insert_default().push(request);
         }
         Ok(Value::simple("QUEUED"))
@@ -127,8 +125,10 @@ impl Transaction {
     /// Adds `keys` to the watched keys. One that is watched already keeps its version.
     async fn watch(&mut self, executor: &Executor, call: &Call, keys: &[Bytes]) -> Result<(), Error> {
         let new: BTreeSet<&Bytes> = keys.iter().filter(|key| !self.watches.contains_key(*key)).collect();
-        if self.watches.len() + new.len() > TXN_KEYS_MAX {
-            let message = format!("a connection may watch {TXN_KEYS_MAX} keys: watch fewer");
+        let keys_max = executor.gateway().txn_limits().keys;
+        if self.watches.len() + new.len() > keys_max {
+            let message = format!("a connection may watch {keys_max} keys: watch fewer");
+            call.quota.report_oversized(&call.caller, "watch", &message);
             return Err(Error::new(Reason::TooLarge, message));
         }
         let new: Vec<_> = new.into_iter().map(|key| (key.clone(), ())).collect();

@@ -17,28 +17,35 @@
 //! Work that writes nothing only needs its keys to be as loaded at one instant, which may precede its last
 //! run. Its retries therefore load atomically, and validate further keys as soon as they are loaded.
 //!
+//! A batch that exceeds the ordinary [limits](super::limits) starts again by itself, as a large request.
+//!
 //! An attempt keeps no value from an earlier one, and no batch joins after the first read. Every read is
 //! therefore made between the request and the reply of each batch.
 
 use std::mem::take;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Code, Reply};
+use flotilla_env::blocking::blocking_if;
 use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
 use flotilla_proto::kv_v1::Holder;
 use flotilla_proto::kv_v1::op::{Get, Kind};
-use flotilla_server::quota::MemoryPermit;
-use futures::StreamExt;
+use flotilla_server::quota::{ClientQuota, MemoryPermit};
+use flotilla_types::limits::TXN_OPS_MAX;
 use futures::future::try_join_all;
+use futures::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep};
 
 use super::batch::{self, Action, AtomicBatch, BatchOutcome};
 use super::blocking::Served;
 use super::executor::{Executor, contended, is_worth_splitting, may_be_caused_by_one_part, txn};
 use super::forecast::Forecast;
+use super::large::{self, LargeRequest};
+use super::limits::{LARGE_TIME_MAX, Limits};
 use super::lister::Lister;
 use super::overlay::{Need, Overlay};
 use super::pubsub;
@@ -52,6 +59,10 @@ const SHARED_RUNS_MAX: usize = 8;
 const VALIDATED_RUNS_MAX: usize = 4;
 /// The runs of an attempt after which a script that reads the time and still finds new keys needs a forecast.
 const RUNS_BEFORE_FORECAST: usize = 8;
+/// The pages of one read, and the keys of one read of a large request. More would take long at the leader.
+const READ_KEYS_MAX: usize = 4096;
+/// How many such reads are in flight.
+const CONCURRENT_READS_MAX: usize = 2;
 /// The shortest wait for keys to expire in a shard with a slower clock.
 const LAG_PAUSE_MIN: Duration = Duration::from_millis(5);
 
@@ -72,6 +83,8 @@ pub(super) struct Execution<'a> {
     memory: Vec<MemoryPermit>,
     /// Each run starts with a copy of it.
     meter: Meter,
+    /// Set once the only batch has exceeded the ordinary limits.
+    large: Option<Box<LargeRequest>>,
     reservation: Option<KeyReservation>,
     /// Whether the reservation had the contended keys from the start. The first attempt reserves no others.
     has_turn: bool,
@@ -100,6 +113,7 @@ impl<'a> Execution<'a> {
             overlay: executor.new_overlay(),
             memory: Vec::new(),
             meter: Meter::new(executor.working_memory()),
+            large: None,
             reservation: None,
             has_turn: false,
             lister: Lister::default(),
@@ -114,7 +128,8 @@ impl<'a> Execution<'a> {
     /// Makes all further loads reserve their keys, until the execution is dropped.
     pub fn reserve_keys(&mut self) {
         if self.reservation.is_none() {
-            self.reservation = Some(self.executor.gateway().reservation(&self.first.call, self.started));
+            let started = if self.large.is_some() { large::start_of_leases() } else { self.started };
+            self.reservation = Some(self.executor.gateway().reservation(&self.first.call, started));
         }
     }
 
@@ -156,6 +171,11 @@ impl<'a> Execution<'a> {
                     }
                     Step::Retry(retry) => self.prepare_retry(retry).await,
                 },
+                Err(error) if self.needs_large_limits(&error) => {
+                    if let Err(error) = Box::pin(self.become_large()).await {
+                        break error;
+                    }
+                }
                 Err(error) if self.batches.len() > 1 && is_worth_splitting(&error, started) => {
                     self.halve();
                     self.replace_overlay(self.overlay.cleared());
@@ -168,6 +188,30 @@ impl<'a> Execution<'a> {
             }
         };
         vec![BatchOutcome::Failed(error); self.batches.len()]
+    }
+
+    fn needs_large_limits(&self, error: &Error) -> bool {
+        error.reason == Reason::TooLarge && self.batches.len() == 1 && self.large.is_none()
+    }
+
+    /// Waits for the memory of a large request, and prepares its first attempt.
+    async fn become_large(&mut self) -> Result<(), Error> {
+        // The request that runs now may be waiting for what this one holds.
+        self.served.reset();
+        self.reservation = None;
+        self.has_turn = false;
+        self.meter = Meter::new(self.executor.working_memory());
+        self.replace_overlay(self.overlay.cleared());
+        self.meter = self.executor.admit_large_request(&self.first.call).await?;
+        self.overlay.limits = Limits::large(self.executor.gateway());
+        self.large = Some(Box::default());
+        self.losses = Losses::default();
+        self.deadline = Instant::now() + LARGE_TIME_MAX;
+        // A busy queue would make the first attempt conflict, and that costs seconds.
+        if batch::may_write(self.batches) {
+            self.reserve_keys();
+        }
+        Ok(())
     }
 
     fn may_be_caused_by_blocked_client(&self, error: &Error, attempt_started: Instant) -> bool {
@@ -204,7 +248,7 @@ impl<'a> Execution<'a> {
         }
         self.lister.add_databases_of(self.overlay.loaded_keys());
         self.was_read_only = !self.overlay.has_writes();
-        if retry.reserves_keys {
+        if retry.reserves_keys || self.large.is_some() {
             self.reserve_keys();
         }
         let mut overlay = self.overlay.for_retry(retry.horizon.map(Forecast::new));
@@ -245,6 +289,8 @@ impl<'a> Execution<'a> {
         let has_guessed_wrong = self.overlay.may_guess() && !self.overlay.is_run_valid();
         let keeps_finding_keys =
             self.runs >= RUNS_BEFORE_FORECAST && (has_guessed_wrong || self.has_changed_keys);
+        // The runs of a large request take too long for a forecast.
+        let keeps_finding_keys = keeps_finding_keys && self.large.is_none();
         self.batches.len() == 1
             && self.overlay.has_observed_time()
             && self.overlay.forecast().map_or(keeps_finding_keys, Forecast::is_late)
@@ -262,6 +308,7 @@ impl<'a> Execution<'a> {
         }
         match self.run_and_commit().await {
             Ok(None) => {}
+            Err(error) if self.needs_large_limits(&error) => return Err(error),
             // What the batch has tried to load or to write depends on what it has read.
             Err(error) if self.batches.len() == 1 && may_be_caused_by_one_part(&error) => {
                 self.overlay.discard_writes();
@@ -335,10 +382,10 @@ impl<'a> Execution<'a> {
             let has_found_keys = self.overlay.has_missing_keys();
             let started = Instant::now();
             match Box::pin(self.load()).await {
-                // The time that large values take to arrive does not count.
-                Ok(bytes) => {
-                    deadline += started.elapsed().min(flotilla_env::progress::allowance(bytes as u64))
-                }
+                // A load that finds data is progress, and its time does not count.
+                Ok(0) => {}
+                Ok(_) => deadline += started.elapsed(),
+                Err(error) if self.needs_large_limits(&error) => return Err(error),
                 Err(error) if error.reason == Reason::TooLarge && self.may_have_loaded_unneeded_keys() => {
                     self.replace_overlay(self.overlay.without_guesses());
                 }
@@ -372,6 +419,13 @@ impl<'a> Execution<'a> {
             }
             run_started = Some(Instant::now());
             outcomes = self.run_with_memory(deadline).await?;
+            if let Some([BatchOutcome::Failed(error)]) = outcomes.as_deref()
+                && error.reason == Reason::TooLarge
+                && self.large.is_none()
+            {
+                self.batches = &self.batches[..1];
+                return Err(error.clone());
+            }
             self.has_changed_keys =
                 outcomes.is_none() && self.overlay.has_observed_time() && self.overlay.has_unused_keys();
             if !self.overlay.receivers.validate(self.executor.outbox()).await {
@@ -389,10 +443,11 @@ impl<'a> Execution<'a> {
             self.served.reset();
             self.overlay.served = take(&mut self.served);
             let outcomes;
+            let run = self.executor.run_batches(take(&mut self.overlay), self.batches, deadline);
             (self.overlay, outcomes) =
-                self.executor.run_batches(take(&mut self.overlay), self.batches, deadline).await?;
+                large::renew_during(&mut self.large, &mut self.reservation, pin!(run)).await?;
             self.served = take(&mut self.overlay.served);
-            self.memory.extend(self.first.call.quota.acquire_memory(self.overlay.page_bytes() - page_bytes));
+            self.count_memory(self.overlay.page_bytes() - page_bytes);
             let Some(bytes) = take(&mut self.overlay.meter).shortage() else { return Ok(outcomes) };
             // Executions that kept their memory while they wait for more could deadlock.
             drop(outcomes);
@@ -426,29 +481,31 @@ impl<'a> Execution<'a> {
         self.overlay.check_load_limit()?;
         let prefixes = self.overlay.listing.take_missing();
         if !prefixes.is_empty() {
-            let (call, listing) = (&self.first.call, &mut self.overlay.listing);
+            let Overlay { listing, limits, .. } = &mut self.overlay;
+            let (gateway, call) = (self.executor.gateway(), &self.first.call);
             let before = listing.memory_bytes();
-            Box::pin(self.lister.scan(self.executor.gateway(), call, prefixes, listing, self.deadline))
-                .await?;
-            self.memory.extend(call.quota.acquire_memory(listing.memory_bytes() - before));
+            Box::pin(self.lister.scan(gateway, call, prefixes, listing, limits, self.deadline)).await?;
+            self.count_memory(self.overlay.listing.memory_bytes() - before);
         }
         let missing = self.overlay.take_missing_keys();
         if missing.is_empty() {
             return Ok(0);
         }
-        self.memory
-            .extend(self.first.call.quota.acquire_memory(missing.iter().map(|(key, _)| key.len()).sum()));
+        self.count_memory(missing.iter().map(|(key, _)| key.len()).sum());
         let executor = self.executor;
-        let call = self.call().clone();
+        let call = self.call_for_load();
         // The metadata row stands for the pages of a collection, in reservations and in validations.
         let keys = missing.iter().filter(|(_, need)| !matches!(need, Need::Page(_)));
         let keys: Vec<Bytes> = keys.map(|(key, _)| key.clone()).collect();
         let key_count = keys.len();
         let is_reserved = key_count == 0 || (self.has_turn && self.losses.conflicts == 0);
-        if let Some(reservation) = self.reservation.as_mut().filter(|_| !is_reserved) {
+        if let Some(reservation) = self.reservation.as_mut().filter(|_| !is_reserved)
+            && self.large.as_mut().is_none_or(|large| large.should_reserve(&keys, self.losses.conflicts))
+        {
             reservation.acquire(keys, self.deadline).await;
         }
-        if key_count > 1 && (self.was_read_only || !batch::may_write(self.batches)) {
+        let is_small = missing.len() <= TXN_OPS_MAX;
+        if key_count > 1 && is_small && (self.was_read_only || !batch::may_write(self.batches)) {
             // One atomic read costs less than a load from each group and a validation, and cannot conflict.
             let gets =
                 missing.iter().map(|(key, _)| Kind::Get(Get { key: key.clone(), any_type: true })).collect();
@@ -459,8 +516,17 @@ impl<'a> Execution<'a> {
             }
         }
         let mut bytes = 0;
-        let mut reads = executor.gateway().load(&call, missing);
-        while let Some(gets) = reads.next().await {
+        let gateway = executor.gateway();
+        let mut reads =
+            if missing.len() <= READ_KEYS_MAX || key_count == missing.len() && self.large.is_none() {
+                gateway.load(&call, missing)
+            } else {
+                let parts: Vec<_> =
+                    missing.chunks(READ_KEYS_MAX).map(|it| gateway.load(&call, it.to_vec())).collect();
+                stream::iter(parts).flatten_unordered(CONCURRENT_READS_MAX).boxed()
+            };
+        while let Some(gets) = large::renew_during(&mut self.large, &mut self.reservation, reads.next()).await
+        {
             bytes += self.add(gets?)?;
         }
         Ok(bytes)
@@ -475,8 +541,21 @@ impl<'a> Execution<'a> {
             reply.polling_node = 0;
         }
         let bytes = self.overlay.load(gets)?;
-        self.memory.extend(self.first.call.quota.acquire_memory(bytes));
+        self.count_memory(bytes);
         Ok(bytes)
+    }
+
+    /// Counts `bytes` against the connection, unless the permit of a large request covers them.
+    fn count_memory(&mut self, bytes: usize) {
+        if self.large.is_none() {
+            self.memory.extend(self.first.call.quota.acquire_memory(bytes));
+        }
+    }
+
+    /// A large request has its memory, so its reads must not wait for that of its connection.
+    fn call_for_load(&self) -> Call {
+        let call = self.call().clone();
+        if self.large.is_some() { Call { quota: ClientQuota::standalone(), ..call } } else { call }
     }
 
     /// Commits the overlay, and returns whether its comparisons held. This has a time limit of its own,
@@ -499,7 +578,8 @@ impl<'a> Execution<'a> {
             }
         }
         let random = &*self.executor.gateway().env().random;
-        let Some(mut txn) = self.overlay.to_txn(&watches, random) else { return Ok(true) };
+        let txn = blocking_if(self.large.is_some(), || self.overlay.to_txn(&watches, random));
+        let Some(mut txn) = txn else { return Ok(true) };
         if self.executor.gateway().topology().config.cluster_version
             >= flotilla_types::cluster_version::SECOND
         {

@@ -12,11 +12,11 @@
 //! lengths that the client has announced. Each argument has its own allocation, so keeping one does not keep
 //! the input around it.
 
-use std::mem::take;
+use std::mem::{replace, take};
 
 use bytes::Bytes;
 
-/// The limit on the size of a request. Each argument counts as its length plus 32 bytes.
+/// The default limit on the size of a request. Each argument counts as its length plus 32 bytes.
 pub const REQUEST_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The memory that an argument takes besides its bytes.
 const ARGUMENT_OVERHEAD_BYTES: usize = 32;
@@ -66,9 +66,9 @@ pub enum ProtocolError {
     /// A string does not end where its length says.
     #[error("invalid CRLF in request")]
     UnterminatedString,
-    /// The request exceeds [`REQUEST_BYTES_MAX`].
-    #[error("the command exceeds the limit of 16 MiB: send fewer or smaller arguments")]
-    RequestTooLarge,
+    /// The request exceeds the parser's limit, which is this many bytes.
+    #[error("the command exceeds the limit of {} MiB: send fewer or smaller arguments", .0 >> 20)]
+    RequestTooLarge(usize),
     /// The command is `POST` or `Host:`. A web page can make a browser send an HTTP request to this port, and
     /// the lines of its body would be run as inline commands.
     #[error("this is an HTTP request, but this port serves the Redis protocol")]
@@ -85,10 +85,9 @@ pub enum Sender {
 }
 
 /// What the next bytes must be.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 enum Expected {
     /// The first line of a request.
-    #[default]
     Request,
     /// The line with the length of the next argument.
     Length,
@@ -97,8 +96,9 @@ enum Expected {
 }
 
 /// The parser of one connection. It holds no memory between requests.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Parser {
+    bytes_max: usize,
     expected: Expected,
     /// The part of the expected line or argument that has arrived.
     partial: Vec<u8>,
@@ -108,7 +108,30 @@ pub struct Parser {
     arguments_bytes: usize,
 }
 
+impl Default for Parser {
+    fn default() -> Self {
+        Self::new(REQUEST_BYTES_MAX)
+    }
+}
+
 impl Parser {
+    /// Returns a parser that accepts requests whose [`request_bytes`] are at most `bytes_max`.
+    pub fn new(bytes_max: usize) -> Self {
+        Self {
+            bytes_max,
+            expected: Expected::Request,
+            partial: Vec::new(),
+            arguments: Vec::new(),
+            arguments_missing: 0,
+            arguments_bytes: 0,
+        }
+    }
+
+    /// Returns the name of the incomplete request's command, if that has arrived.
+    pub fn command_name(&self) -> Option<&Bytes> {
+        self.arguments.first()
+    }
+
     /// Consumes `input` up to the end of the next request, and returns that request, which is never empty.
     /// Returns `None` if all of `input` has been consumed without completing one.
     ///
@@ -124,7 +147,7 @@ impl Parser {
                 if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
                     return Err(ProtocolError::Http);
                 }
-                return Ok(Some(take(self).arguments));
+                return Ok(Some(replace(self, Self::new(self.bytes_max)).arguments));
             }
         }
         Ok(None)
@@ -187,8 +210,8 @@ impl Parser {
                 if length > UNAUTHENTICATED_STRING_BYTES_MAX && sender == Sender::Anonymous {
                     return Err(ProtocolError::UnauthenticatedStringLength);
                 }
-                if self.arguments_bytes + length + ARGUMENT_OVERHEAD_BYTES > REQUEST_BYTES_MAX {
-                    return Err(ProtocolError::RequestTooLarge);
+                if self.arguments_bytes + length + ARGUMENT_OVERHEAD_BYTES > self.bytes_max {
+                    return Err(ProtocolError::RequestTooLarge(self.bytes_max));
                 }
                 self.expected = Expected::Argument(length);
             }
@@ -334,7 +357,7 @@ mod tests {
             (&long, "too big inline request"),
             (&format!("*{long}"), "too big mbulk count string"),
             (&format!("*1\r\n${long}"), "too big bulk count string"),
-            ("*1\r\n$16777216\r\n", &ProtocolError::RequestTooLarge.to_string()),
+            ("*1\r\n$16777216\r\n", &ProtocolError::RequestTooLarge(REQUEST_BYTES_MAX).to_string()),
             ("POST / HTTP/1.1\r\nflushall\r\n", &ProtocolError::Http.to_string()),
             ("host: example.com\r\nflushall\r\n", &ProtocolError::Http.to_string()),
         ];

@@ -16,8 +16,7 @@ use std::collections::VecDeque;
 use std::mem::replace;
 use std::sync::Arc;
 
-use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::block_in_place;
+use flotilla_env::blocking::blocking_if;
 
 use super::batch::{AtomicBatch, BatchOutcome, reply_bytes};
 use super::command::{Flags, Request};
@@ -229,14 +228,8 @@ impl<'a> Pipeline<'a> {
 }
 
 fn encode(output: &mut Output, reply: Value, protocol: Protocol) {
-    // The simulator's runtime has only one thread.
-    let has_threads =
-        || Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
-    if !matches!(reply, Value::Bulk(_)) && reply_bytes(&reply) > INLINE_REPLY_BYTES_MAX && has_threads() {
-        block_in_place(|| output.push(reply, protocol));
-    } else {
-        output.push(reply, protocol);
-    }
+    let is_long = !matches!(reply, Value::Bulk(_)) && reply_bytes(&reply) > INLINE_REPLY_BYTES_MAX;
+    blocking_if(is_long, || output.push(reply, protocol));
 }
 
 fn may_return_values(batch: &AtomicBatch) -> bool {

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use flotilla_env::resource::{Permit, Resource};
 use flotilla_gateway::{Error, Reason};
 use flotilla_types::shares::Account;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
-use super::batch::REPLY_BYTES_MAX;
+use super::limits::{LARGE_TIME_MAX, Limits};
 use super::overlay::Stop;
 use super::value::Value;
 
@@ -31,7 +31,7 @@ pub(super) struct Meter {
     /// What the earlier commands may have left in their replies.
     earlier_bytes: usize,
     /// Shared with the run's thread, which goes on if the client disconnects.
-    permit: Option<Arc<Permit>>,
+    permits: Option<Arc<[Permit]>>,
 }
 
 impl Default for Meter {
@@ -41,7 +41,7 @@ impl Default for Meter {
             command_bytes_max: usize::MAX,
             command_bytes: 0,
             earlier_bytes: 0,
-            permit: None,
+            permits: None,
         }
     }
 }
@@ -55,32 +55,53 @@ impl Meter {
     /// Returns the meter for a run that needs at least `bytes`. The caller must hold no other permit.
     ///
     /// # Errors
-    /// Fails if the memory is not free by `deadline`.
+    /// Fails if the memory is not free by `deadline`, and with [`Reason::TooLarge`] if it would not fit beside
+    /// a large request. The run must then become one.
     pub async fn acquire(
         pool: &Resource,
         account: Account,
         bytes: usize,
         deadline: Instant,
     ) -> Result<Self, Error> {
-        // Only the replies of earlier commands can take a run beyond the share.
-        let share = pool.capacity();
-        let bytes_max = if bytes <= share { share } else { share + REPLY_BYTES_MAX };
         // Doubling keeps the repeated work below that of the last run.
-        let allowed_bytes = PERMIT_BYTES_MIN.max(2 * bytes).min(bytes_max);
+        let allowed_bytes = PERMIT_BYTES_MIN.max(2 * bytes);
+        if allowed_bytes > pool.capacity() / 4 {
+            return Err(Error::new(Reason::TooLarge, "the run needs the memory of a large request"));
+        }
         let permit = timeout_at(deadline, pool.acquire(account, allowed_bytes)).await.map_err(|_| {
             let message = "the node had no memory for this large request for 10 seconds, and it had no \
                            effect: retry, split it, or raise --memory-limit-bytes";
             Error::new(Reason::Overloaded, message)
         })?;
-        Ok(Self { allowed_bytes, permit: Some(Arc::new(permit)), ..Self::new(pool) })
+        Ok(Self { allowed_bytes, permits: Some(Arc::new([permit])), ..Self::new(pool) })
+    }
+
+    /// Returns the meter for a [large](super::limits) request. It waits in `queue`, so that it does not hold
+    /// up the smaller runs, for which it leaves a quarter of `pool`. The caller must hold no other permit.
+    ///
+    /// # Errors
+    /// Fails if the large requests before it take too long.
+    pub async fn acquire_large(pool: &Resource, queue: &Resource, account: Account) -> Result<Self, Error> {
+        let acquire = async {
+            let first = queue.acquire(account, 1).await;
+            [pool.acquire(account, pool.capacity() / 4 * 3).await, first]
+        };
+        let permits = timeout(LARGE_TIME_MAX, acquire).await.map_err(|_| {
+            let message = format!(
+                "the node runs one large request at a time, and this one waited for {LARGE_TIME_MAX:?} and \
+                 had no effect: retry, or use another node"
+            );
+            Error::new(Reason::Overloaded, message)
+        })?;
+        Ok(Self { allowed_bytes: usize::MAX, permits: Some(Arc::new(permits)), ..Self::new(pool) })
     }
 
     pub fn has_permit(&self) -> bool {
-        self.permit.is_some()
+        self.permits.is_some()
     }
 
     pub fn begin_command(&mut self) {
-        self.earlier_bytes = self.bytes().min(REPLY_BYTES_MAX);
+        self.earlier_bytes = self.bytes().min(Limits::ORDINARY.reply_bytes);
         self.command_bytes = 0;
     }
 

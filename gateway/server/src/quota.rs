@@ -29,6 +29,7 @@
 //! **Users.** All connections of one user together have only its [share](flotilla_env::resource) of the
 //! memory and of the permits.
 
+mod oversized;
 mod reads;
 mod users;
 
@@ -50,6 +51,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
+use self::oversized::Oversized;
 pub use self::reads::ReadPermit;
 use self::users::ConnectionUser;
 use crate::fence::Fence;
@@ -191,6 +193,7 @@ pub struct NodeQuota {
     resources: [Resource; ResourceKind::ALL.len()],
     /// The large reads that ran on async worker threads.
     large_reads: LeakyBucket,
+    oversized: Mutex<Oversized>,
     /// Closes the connections while a cutover fences the cluster.
     pub fence: Fence,
 }
@@ -305,6 +308,7 @@ impl NodeQuota {
             work: Work::ALL.map(|work| work.node_permits_max(reads_max).map(Resource::new)),
             resources: ResourceKind::ALL.map(|kind| resource_of(kind, budget)),
             large_reads: LeakyBucket::default(),
+            oversized: Mutex::default(),
             fence: Fence::default(),
         }
     }

@@ -108,6 +108,9 @@ impl Collector for Sources {
         if report.certificate_expires_ms.is_some() {
             shares::encode(page, &report.shares)?;
         }
+        if self.redis.is_some() {
+            shares::encode_oversized(page, &report.oversized_requests)?;
+        }
         cuts::encode(page, &self.context.replicas.write_pauses)?;
         watches::encode(page, &self.context.watches, &self.context.quota)?;
         replicas::encode(page, &self.context, &report)?;

@@ -144,6 +144,7 @@ const fn sim_flags(bug: Mutant) -> &'static str {
         }
         // Need locks that are held for long.
         Mutant::IntentsNotMoved => txn_flags!("--migrates false --admins 2 --failpoints slow_txn_step"),
+        Mutant::LargeTxnPartlyApplied => txn_flags!("--migrates false --redis --failpoints large_txn"),
         Mutant::FreezeIgnoresIntents => {
             txn_flags!("--migrates true --failpoints slow_txn_step,abandoned_txn")
         }

@@ -127,6 +127,8 @@ kinds! {
     Misconfigured "misconfigured" Warning true;
     /// A user holds nearly all of its share of a resource. Other users are still served.
     ShareExhausted "share_exhausted" Warning true;
+    /// A user's Redis request has recently failed at a limit on its size or its time.
+    RequestTooLarge "request_too_large" Warning true;
     /// One shard alone overloads its group, so no move can relieve that group.
     HotShard "hot_shard" Warning true;
     /// A node responds only through a relay.

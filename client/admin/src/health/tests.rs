@@ -773,6 +773,19 @@ fn user_near_its_share_is_named_once_and_the_cluster_stays_healthy() {
 }
 
 #[test]
+fn recent_request_beyond_a_limit_is_named_with_its_user_and_command() {
+    let mut view = cluster(1);
+    for (id, age_ms) in [(1, 5000), (2, 9000), (3, 3_600_000)] {
+        let (user, command) = ("ada".into(), "evalsha".into());
+        let requests =
+            flotilla_proto::kv_v1::OversizedRequests { user, command, age_ms, ..Default::default() };
+        node(&mut view, id).oversized_requests.push(requests);
+    }
+    let health = expect(&view, &[(ProblemKind::RequestTooLarge, "EVALSHA of user ada failed")]);
+    assert!(health.is_healthy() && health.problems[0].nodes == [1, 2]);
+}
+
+#[test]
 fn hot_shard_is_named_with_the_keys_of_its_leader_and_the_cluster_stays_healthy() {
     let mut view = cluster(2);
     let hot =

@@ -11,7 +11,7 @@ use flotilla_env::Random;
 use flotilla_gateway::{Error, Reason};
 use flotilla_proto::kv_v1::op::{Delete, Kind, Put};
 use flotilla_types::keys::{GENERATION_BYTES, generation_of, page_key};
-use flotilla_types::limits::{TXN_BYTES_MAX, TXN_KEYS_MAX};
+use flotilla_types::limits::{TXN_BYTES_MAX, TxnLimits};
 use flotilla_types::{Slot, slot_of_key};
 
 use super::{Content, Need, Observed, Overlay, Stop, Type, Write};
@@ -152,15 +152,16 @@ impl Overlay {
         let content = match self.type_of(source)? {
             None => Content::String(self.get(source)?.unwrap_or_default()),
             Some(kind) => {
+                let bytes_max = self.limits.txn.bytes;
                 let mut collection = self.collection(source, kind)?;
                 // Pages belong to one key, and must be in its slot.
                 if transfer == Transfer::Copy || slot_of_key(target) != collection.slot {
                     // The size with the keys of the pages is known only once they are loaded.
-                    if collection.tree().total_bytes() <= TXN_BYTES_MAX {
+                    if collection.tree().total_bytes() <= bytes_max {
                         collection.detach()?;
                     }
-                    if collection.tree().total_bytes().max(collection.root.pending().1) > TXN_BYTES_MAX {
-                        return Err(too_large_to_rewrite(source, transfer));
+                    if collection.tree().total_bytes().max(collection.root.pending().1) > bytes_max {
+                        return Err(self.exceed(too_large_to_rewrite(transfer, bytes_max)));
                     }
                     collection.root.stored_bytes = 0;
                 }
@@ -286,6 +287,11 @@ impl Collection<'_> {
         self.overlay.consumption.by_batch = true;
     }
 
+    /// Returns the most bytes that the run may load.
+    pub fn loaded_bytes_max(&self) -> usize {
+        self.overlay.limits.loaded_bytes
+    }
+
     /// Charges the run's meter with `bytes`.
     pub fn charge(&mut self, bytes: usize) -> Result<(), Stop> {
         self.overlay.meter.charge(bytes)
@@ -364,10 +370,16 @@ impl Collection<'_> {
         &mut self,
         operation: impl FnOnce(&mut Tree, &mut dyn Pages) -> Result<T, Fault>,
     ) -> Result<T, Stop> {
-        let mut pages = self.overlay.pages.of(self.slot, self.root.generation, self.root.tree.height());
-        match operation(&mut self.root.tree, &mut pages) {
+        let Overlay { pages, limits, may_guess, .. } = &mut *self.overlay;
+        let tree = &mut self.root.tree;
+        let mut pages = pages.of(self.slot, self.root.generation, tree.height(), limits);
+        match operation(tree, &mut pages) {
             Ok(result) => Ok(result),
             Err(Fault::Missing) if pages.awaits_load => {
+                if *may_guess && pages.should_load_all(tree.total_bytes(), limits.readahead_bytes) {
+                    // This only asks for the pages. The command that needs one reports its corruption.
+                    let _ = tree.prefetch_all(&mut pages);
+                }
                 self.overlay.is_run_valid = false;
                 Err(Stop::Missing)
             }
@@ -377,23 +389,22 @@ impl Collection<'_> {
 }
 
 /// Returns the error of a request whose pages do not fit into a transaction.
-pub(super) fn too_many_pages() -> Error {
+pub(super) fn too_many_pages(TxnLimits { keys, bytes }: TxnLimits) -> Error {
     let message = format!(
-        "the request changes more than {TXN_KEYS_MAX} keys and pages of collections, or writes more than \
-         {TXN_BYTES_MAX} bytes: add, change or remove fewer elements at a time"
+        "the request changes more than {keys} keys and pages of collections, or writes more than \
+         {bytes} bytes: add, change or remove fewer elements at a time"
     );
     Error::new(Reason::TooLarge, message)
 }
 
-fn too_large_to_rewrite(name: &[u8], transfer: Transfer) -> Stop {
+fn too_large_to_rewrite(transfer: Transfer, bytes_max: usize) -> Error {
     let next_step = match transfer {
         Transfer::Copy => "copy its elements in parts",
         Transfer::Move => "build it in the slot of the new name, as in RENAME {name}:new name",
     };
-    Stop::Abort(Value::error(format!(
-        "ERR the collection '{}' has more than the {TXN_BYTES_MAX} bytes that can be rewritten: {next_step}",
-        quote(name, QUOTED_BYTES_MAX)
-    )))
+    let message =
+        format!("the collection has more than the {bytes_max} bytes that can be rewritten: {next_step}");
+    Error::new(Reason::TooLarge, message)
 }
 
 fn corrupt(name: &[u8]) -> Stop {

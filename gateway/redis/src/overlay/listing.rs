@@ -9,8 +9,9 @@ use flotilla_types::keys::split_database;
 
 use super::{Need, Overlay, Stop};
 use crate::error;
+use crate::limits::Limits;
 use crate::server::glob::Glob;
-use crate::server::keyspace::{RETURNED_BYTES_MAX, RETURNED_KEYS_MAX, name_of, readable_prefixes};
+use crate::server::keyspace::{name_of, readable_prefixes};
 use crate::working_memory::DECODED_ELEMENT_BYTES;
 
 /// The stored keys under the prefixes that the commands have asked for.
@@ -61,19 +62,19 @@ impl Listing {
         self.bytes + (self.keys.len() + self.prefixes.len()) * size_of::<(Bytes, bool)>()
     }
 
-    pub fn check_limit(&self) -> Result<(), Error> {
+    pub fn check_limit(&self, limits: &Limits) -> Result<(), Error> {
         let count = self.keys.len().max(self.prefixes.len());
-        if count > RETURNED_KEYS_MAX || self.bytes > RETURNED_BYTES_MAX {
-            Err(Self::too_large())
+        if count > limits.listed_keys || self.bytes > limits.listed_bytes {
+            Err(Self::too_large(limits))
         } else {
             Ok(())
         }
     }
 
-    pub fn too_large() -> Error {
+    pub fn too_large(Limits { listed_keys, listed_bytes, .. }: &Limits) -> Error {
         let message = format!(
-            "KEYS and SCAN in a script or transaction examine at most {RETURNED_KEYS_MAX} keys and \
-             {RETURNED_BYTES_MAX} bytes: start the pattern with a longer prefix, or use SCAN by itself"
+            "KEYS and SCAN in a script or transaction examine at most {listed_keys} keys and \
+             {listed_bytes} bytes: start the pattern with a longer prefix, or use SCAN by itself"
         );
         Error::new(Reason::TooLarge, message)
     }
@@ -133,7 +134,7 @@ impl Overlay {
         if self.listing.missing.contains(prefix) {
             // The run goes on only to find further keys and prefixes. The scan reports an exceeded limit.
             self.is_run_valid = false;
-            if !self.may_guess || self.listing.check_limit().is_err() {
+            if !self.may_guess || self.listing.check_limit(&self.limits).is_err() {
                 return Err(Stop::Missing);
             }
         }

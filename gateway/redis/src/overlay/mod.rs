@@ -38,7 +38,6 @@ use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{Compare, Txn};
 use flotilla_server::auth::{Caller, Permission};
 use flotilla_types::keys::{database_key, split_database};
-use flotilla_types::limits::{TXN_BYTES_MAX, TXN_KEYS_MAX};
 
 use self::collection::Root;
 pub(super) use self::collection::{Collection, Transfer};
@@ -47,19 +46,20 @@ use self::hints::Guesses;
 pub(super) use self::hints::Hint;
 pub(super) use self::listing::Listing;
 use self::pages::PageSet;
-use super::batch::{Effects, REPLY_BYTES_MAX};
+use super::batch::Effects;
 use super::blocking::Served;
 use super::command::{self, Request};
 use super::error;
 use super::expiry::{self, Expiry};
 use super::forecast::Forecast;
+use super::limits::{LARGE_TIME_MAX, Limits};
 use super::page_cache::PageCache;
 use super::readahead::Readahead;
 use super::value::Value;
 use super::working_memory::Meter;
 
-/// The total size of the values and pages that an overlay may load.
-pub(super) const LOADED_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The time that a request gets for each key and page that it uses, which is many times what it needs.
+const TIME_PER_ROW: Duration = Duration::from_micros(200);
 /// A value up to this size is kept even if only its metadata was needed, because a later command may need it.
 const SMALL_VALUE_BYTES_MAX: usize = 4 * 1024;
 
@@ -154,6 +154,7 @@ impl Write {
 #[derive(Default)]
 pub(super) struct Overlay {
     pub receivers: crate::pubsub::Receivers,
+    pub limits: Limits,
     pub meter: Meter,
     pub listing: Listing,
     pub served: Served,
@@ -286,11 +287,20 @@ impl Overlay {
 
     /// Fails if replies may not take `bytes` of memory.
     pub fn check_reply_size(&mut self, bytes: usize) -> Result<(), Stop> {
-        if bytes > REPLY_BYTES_MAX {
-            let message = format!("the reply would exceed {REPLY_BYTES_MAX} bytes: split the request");
+        let bytes_max = self.limits.reply_bytes;
+        if bytes > bytes_max {
+            let message = format!("the reply would exceed {bytes_max} bytes: split the request");
             return Err(self.exceed(Error::new(Reason::TooLarge, message)));
         }
         Ok(())
+    }
+
+    /// Returns by how much the progress of the request extends its time limits. Only new keys and pages
+    /// count, so a loop that repeats itself earns nothing.
+    pub fn earned_time(&self) -> Duration {
+        let read = self.observed.len().max(self.loaded.len()) + self.pages.held_count();
+        let rows = u32::try_from(read + self.writes.len() + self.written_pages).unwrap_or(u32::MAX);
+        (TIME_PER_ROW * rows).min(LARGE_TIME_MAX)
     }
 
     /// Runs a command with the current caller's permissions. An error reply is a result, so this never
@@ -321,7 +331,7 @@ impl Overlay {
     /// Like [`Self::prefetch`], for the keys of the store.
     pub fn prefetch_stored(&mut self, keys: impl IntoIterator<Item = Bytes>, need: Need) {
         for key in keys {
-            if self.missing.len() < TXN_KEYS_MAX
+            if self.missing.len() < self.limits.txn.keys
                 && !self.writes.contains_key(&key)
                 && !self.is_loaded(&key, need)
             {
@@ -334,8 +344,9 @@ impl Overlay {
     /// no load.
     pub fn check_read_limit(&mut self, names: &[Bytes]) -> Result<(), Stop> {
         let stored = names.iter().filter(|name| !self.writes.contains_key(&self.stored_key(name)));
-        if names.len() > TXN_KEYS_MAX && stored.collect::<HashSet<_>>().len() > TXN_KEYS_MAX {
-            return Err(self.exceed(too_many_keys("reads")));
+        let keys_max = self.limits.txn.keys;
+        if names.len() > keys_max && stored.collect::<HashSet<_>>().len() > keys_max {
+            return Err(self.exceed(too_many_keys("reads", keys_max)));
         }
         Ok(())
     }
@@ -491,12 +502,13 @@ impl Overlay {
 
     fn observe(&mut self, key: &Bytes, need: Need, observed: Observed) -> Result<&Loaded, Stop> {
         if !self.observed.contains_key(key) {
-            if self.observed.len() >= TXN_KEYS_MAX {
-                return Err(self.exceed(too_many_keys("reads")));
+            let limits = self.limits.txn;
+            if self.observed.len() >= limits.keys {
+                return Err(self.exceed(too_many_keys("reads", limits.keys)));
             }
             self.observed_bytes += key.len();
-            if self.observed_bytes > TXN_BYTES_MAX {
-                return Err(self.exceed(too_many_bytes("reads", TXN_BYTES_MAX, "keys")));
+            if self.observed_bytes > limits.bytes {
+                return Err(self.exceed(too_many_bytes("reads", limits.bytes, "keys")));
             }
             if !self.loaded.contains_key(key) {
                 self.guesses.add(key);
@@ -547,15 +559,16 @@ impl Overlay {
         self.written_pages += pages;
         self.written_bytes += key.len() + bytes;
         self.writes.insert(key.clone(), write);
-        if self.writes.len() > TXN_KEYS_MAX {
-            return Err(self.exceed(too_many_keys("writes")));
+        let limits = self.limits.txn;
+        if self.writes.len() > limits.keys {
+            return Err(self.exceed(too_many_keys("writes", limits.keys)));
         }
-        let is_too_large = self.written_bytes > TXN_BYTES_MAX;
-        if self.writes.len() + self.written_pages > TXN_KEYS_MAX || (is_too_large && pages > 0) {
-            return Err(self.exceed(collection::too_many_pages()));
+        let is_too_large = self.written_bytes > limits.bytes;
+        if self.writes.len() + self.written_pages > limits.keys || (is_too_large && pages > 0) {
+            return Err(self.exceed(collection::too_many_pages(limits)));
         }
         if is_too_large {
-            return Err(self.exceed(too_many_bytes("writes", TXN_BYTES_MAX, "keys and values")));
+            return Err(self.exceed(too_many_bytes("writes", limits.bytes, "keys and values")));
         }
         Ok(())
     }
@@ -586,13 +599,13 @@ impl Overlay {
     }
 
     /// Like [`Self::new`], with the node's `cache` and a `seed` for the random choices of commands.
-    pub fn with_cache(now_ms: u64, cache: Arc<PageCache>, seed: u64) -> Self {
-        Self { pages: PageSet::new(cache), seed, ..Self::new(now_ms) }
+    pub fn with_cache(now_ms: u64, cache: Arc<PageCache>, seed: u64, limits: Limits) -> Self {
+        Self { pages: PageSet::new(cache), seed, limits, ..Self::new(now_ms) }
     }
 
     /// Returns an empty overlay for another attempt.
     pub fn cleared(&self) -> Self {
-        Self { pages: self.pages.for_retry(), seed: self.seed, ..Self::new(self.now_ms) }
+        Self { pages: self.pages.for_retry(), seed: self.seed, limits: self.limits, ..Self::new(self.now_ms) }
     }
 
     /// Returns an empty overlay on which a run stops at the first key that is not loaded.
@@ -649,7 +662,7 @@ impl Overlay {
         self.has_read_due_key = false;
         self.has_observed_time = false;
         // Wrong guesses can lead each run to other keys.
-        if self.loaded.len() > TXN_KEYS_MAX {
+        if self.loaded.len() > self.limits.txn.keys {
             self.loaded.retain(|key, _| self.observed.contains_key(key));
         }
         let existing = self.loaded.iter().filter(|(_, loaded)| loaded.metadata.is_some());
@@ -750,10 +763,11 @@ impl Overlay {
 
     /// Returns the size of what is loaded and of the missing pages, or an error if that exceeds the limit.
     pub fn check_load_limit(&self) -> Result<usize, Error> {
-        match self.loaded_bytes.saturating_add(self.pages.bytes()) {
-            bytes @ ..=LOADED_BYTES_MAX => Ok(bytes),
-            _ => Err(too_many_bytes("reads", LOADED_BYTES_MAX, "values and pages of collections")),
+        let bytes = self.loaded_bytes.saturating_add(self.pages.bytes());
+        if bytes > self.limits.loaded_bytes {
+            return Err(too_many_bytes("reads", self.limits.loaded_bytes, "values and pages of collections"));
         }
+        Ok(bytes)
     }
 
     /// Returns the keys that must be loaded next.
@@ -864,12 +878,13 @@ impl Overlay {
             else_ops: Vec::new(),
             ignores_created: true,
             stale_after_ms,
+            large_bytes_max: 0,
         })
     }
 }
 
-fn too_many_keys(verb: &str) -> Error {
-    Error::new(Reason::TooLarge, format!("the request {verb} more than {TXN_KEYS_MAX} keys: split it"))
+fn too_many_keys(verb: &str, keys_max: usize) -> Error {
+    Error::new(Reason::TooLarge, format!("the request {verb} more than {keys_max} keys: split it"))
 }
 
 fn too_many_bytes(verb: &str, bytes_max: usize, what: &str) -> Error {

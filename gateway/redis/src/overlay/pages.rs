@@ -14,12 +14,13 @@ use bytes::Bytes;
 use flotilla_types::Slot;
 use flotilla_types::keys::page_key;
 
-use super::{LOADED_BYTES_MAX, Need};
+use super::Need;
+use crate::limits::Limits;
 use crate::page_cache::PageCache;
 use crate::tree::{Page, PageId, Pages};
 
-/// The pages of one load.
-const LOAD_PAGES_MAX: usize = 2048;
+/// The stale pages that later attempts remember.
+const LOST_PAGES_MAX: usize = 4096;
 /// The pages that an attempt loads before it knows that it needs them.
 const PREFETCH_PAGES_MAX: usize = 64;
 /// The loads of an attempt that fetch only what is needed. A high tree gets two for each level, because a
@@ -28,6 +29,9 @@ const LOADS_WITHOUT_READAHEAD: u32 = 3;
 /// The bounds of the readahead, which grows fourfold with each further load.
 const READAHEAD_BYTES_MIN: usize = 16 * 1024;
 const READAHEAD_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// The loads after which an attempt asks for whole collections. The readahead ends at the parent of a page,
+/// so a script that pops a long list would otherwise take quadratic time.
+const LOADS_BEFORE_WHOLE_TREES: u32 = 16;
 
 #[derive(Default)]
 pub(super) struct PageSet {
@@ -53,8 +57,7 @@ impl PageSet {
     /// Returns the set for an attempt that reads all metadata rows again. It loads the pages that were stale
     /// together with those, because they are likely to keep changing.
     pub fn for_retry(&self) -> Self {
-        let lost: BTreeSet<_> =
-            self.stale.iter().chain(&self.lost).take(2 * LOAD_PAGES_MAX).cloned().collect();
+        let lost: BTreeSet<_> = self.stale.iter().chain(&self.lost).take(LOST_PAGES_MAX).cloned().collect();
         let missing = lost.iter().take(PREFETCH_PAGES_MAX).map(|(key, _)| (key.clone(), None)).collect();
         Self { cache: self.cache.clone(), missing, lost, ..Self::default() }
     }
@@ -70,6 +73,10 @@ impl PageSet {
         self.held_bytes.saturating_add(self.missing_bytes)
     }
 
+    pub fn held_count(&self) -> usize {
+        self.held.len()
+    }
+
     pub fn missing_count(&self) -> usize {
         self.missing.len()
     }
@@ -78,11 +85,11 @@ impl PageSet {
         !self.stale.is_empty()
     }
 
-    /// Returns the pages to load. If there are too many, the next run asks for the others again.
+    /// Returns the pages to load.
     pub fn take_missing(&mut self) -> impl Iterator<Item = (Bytes, Need)> + use<> {
         self.loads += u32::from(!self.missing.is_empty());
         self.missing_bytes = 0;
-        take(&mut self.missing).into_iter().take(LOAD_PAGES_MAX).map(|(key, stamp)| (key, Need::Page(stamp)))
+        take(&mut self.missing).into_iter().map(|(key, stamp)| (key, Need::Page(stamp)))
     }
 
     /// Adds the `row` that the store has under `key`, and which should have `stamp`.
@@ -105,8 +112,8 @@ impl PageSet {
     }
 
     /// Returns the pages of one collection.
-    pub fn of(&mut self, slot: Slot, generation: u128, height: u8) -> TreePages<'_> {
-        TreePages { set: self, slot, generation, height, awaits_load: false }
+    pub fn of(&mut self, slot: Slot, generation: u128, height: u8, limits: &Limits) -> TreePages<'_> {
+        TreePages { set: self, slot, generation, height, bytes_max: limits.loaded_bytes, awaits_load: false }
     }
 }
 
@@ -116,8 +123,16 @@ pub(super) struct TreePages<'a> {
     slot: Slot,
     generation: u128,
     height: u8,
+    bytes_max: usize,
     /// Whether the operation has asked for a page that the store may have.
     pub awaits_load: bool,
+}
+
+impl TreePages<'_> {
+    /// Returns whether to load all pages of a tree of `tree_bytes`, if `bytes_max` may be read ahead.
+    pub fn should_load_all(&self, tree_bytes: usize, bytes_max: usize) -> bool {
+        self.set.loads >= LOADS_BEFORE_WHOLE_TREES && tree_bytes.max(self.set.bytes()) <= bytes_max
+    }
 }
 
 impl Pages for TreePages<'_> {
@@ -126,7 +141,7 @@ impl Pages for TreePages<'_> {
         if let Some(page) = self.set.held.get(&key).filter(|page| page.stamp() == id.stamp) {
             return Some(page.clone());
         }
-        let cache = self.set.cache.as_ref().filter(|_| self.set.held_bytes <= LOADED_BYTES_MAX)?;
+        let cache = self.set.cache.as_ref().filter(|_| self.set.held_bytes <= self.bytes_max)?;
         let page = cache.get(&key, id.stamp)?;
         self.set.hold(key, page.clone());
         Some(page)
@@ -139,7 +154,7 @@ impl Pages for TreePages<'_> {
         }
         self.awaits_load = true;
         // Beyond the limit, the attempt fails before its next load.
-        if self.set.bytes() <= LOADED_BYTES_MAX && self.set.missing.insert(page.0, Some(page.1)).is_none() {
+        if self.set.bytes() <= self.bytes_max && self.set.missing.insert(page.0, Some(page.1)).is_none() {
             self.set.missing_bytes = self.set.missing_bytes.saturating_add(bytes);
         }
     }
@@ -148,7 +163,7 @@ impl Pages for TreePages<'_> {
         let exact_loads = LOADS_WITHOUT_READAHEAD.max(2 * u32::from(self.height));
         let Some(steps) = self.set.loads.checked_sub(exact_loads) else { return 0 };
         // Pages that may not be needed must not make the attempt exceed its limit.
-        if self.set.bytes() > LOADED_BYTES_MAX / 2 {
+        if self.set.bytes() > self.bytes_max / 2 {
             return 0;
         }
         let bytes = READAHEAD_BYTES_MIN.saturating_mul(4_usize.saturating_pow(steps));

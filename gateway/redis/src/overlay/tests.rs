@@ -39,7 +39,7 @@ fn forecast_expiry_is_compared_even_after_one_read_or_a_watch() {
 
 #[test]
 fn keys_count_towards_the_limits_of_a_run() {
-    let key = |byte: u8| Bytes::from(vec![byte; TXN_BYTES_MAX / 2 + 1]);
+    let key = |byte: u8| Bytes::from(vec![byte; Limits::ORDINARY.txn.bytes / 2 + 1]);
     let mut overlay = Overlay::new(0);
     assert!(overlay.exists(&key(1)).is_ok());
     assert!(matches!(overlay.exists(&key(2)), Err(Stop::Abort(_))));

@@ -161,7 +161,7 @@ fn subscriber(state: &ConnectionState) -> &Arc<Subscriber> {
 fn subscribe(state: &ConnectionState, namespace: Namespace, args: &[Bytes]) -> Value {
     let subscriber = subscriber(state);
     let subscriptions = state.executor().outbox().subscriptions();
-    let topics = subscriptions.prepare(subscriber, state.caller(), namespace, &args[1..]);
+    let topics = subscriptions.prepare(subscriber, &state.call(), namespace, &args[1..]);
     let topics = match topics {
         Ok(topics) => topics,
         Err(reply) => return reply,

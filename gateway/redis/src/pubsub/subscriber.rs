@@ -5,8 +5,11 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::Bytes;
+use flotilla_env::memory::Share;
+use flotilla_env::resource::{Permit, Resource};
 use flotilla_proto::redis_v1::{Namespace, Publication};
 use flotilla_server::auth::Caller;
+use flotilla_types::shares::UNMETERED;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -18,6 +21,9 @@ use crate::metrics::RedisMetrics;
 use crate::output::Output;
 use crate::value::{Protocol, Value};
 
+/// The subscriptions that count against their connection, whose reads would wait if it held much more.
+/// Further ones count against [`Share::Polls`].
+const CONNECTION_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The unsent messages at which a subscriber is disconnected. It is the default hard limit of Redis.
 const UNSENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 const TOO_SLOW: &str = "it has 32 MiB of unread messages; read them faster, or publish less";
@@ -28,6 +34,7 @@ pub(crate) struct Subscriber {
     killed: CancellationToken,
     metrics: Arc<RedisMetrics>,
     waker: AtomicWaker,
+    pool: Resource,
     state: Mutex<State>,
 }
 
@@ -36,6 +43,8 @@ struct State {
     /// The subscriptions in each namespace.
     names: [BTreeSet<Bytes>; 3],
     subscription_bytes: usize,
+    /// The part of them beyond [`CONNECTION_BYTES_MAX`].
+    permit: Permit,
     inbox: Vec<(Arc<Topic>, Arc<Publication>)>,
     inbox_bytes: usize,
     /// While a new subscription is unconfirmed, the number of messages that may precede the confirmation.
@@ -48,6 +57,7 @@ impl Subscriber {
             caller: connection.caller().clone(),
             names: Default::default(),
             subscription_bytes: 0,
+            permit: Permit::default(),
             inbox: Vec::new(),
             inbox_bytes: 0,
             sendable: None,
@@ -57,6 +67,7 @@ impl Subscriber {
             killed: connection.killed(),
             metrics: connection.server().metrics.clone(),
             waker: AtomicWaker::new(),
+            pool: connection.executor().gateway().env().memory.pool(Share::Polls).clone(),
             state,
         }
     }
@@ -66,14 +77,30 @@ impl Subscriber {
         self.state.lock().names.each_ref().map(BTreeSet::len)
     }
 
-    /// Returns the memory of the subscriptions and the messages.
+    /// Returns the memory of the subscriptions and the messages that counts against the connection.
     pub fn bytes(&self) -> usize {
         let state = self.state.lock();
-        state.subscription_bytes + state.inbox_bytes
+        state.subscription_bytes.min(CONNECTION_BYTES_MAX) + state.inbox_bytes
     }
 
-    pub(super) fn subscription_bytes(&self) -> usize {
-        self.state.lock().subscription_bytes
+    /// Checks that there is memory for further subscriptions of `bytes`. A quarter of the pool stays free
+    /// for watches.
+    pub(super) fn check_memory(&self, bytes: usize) -> Result<(), String> {
+        let own = self.state.lock().subscription_bytes;
+        let free = (self.pool.usable() / 4 * 3).saturating_sub(self.pool.used());
+        let bytes_max = own.max(CONNECTION_BYTES_MAX) + free;
+        if own + bytes > bytes_max {
+            return Err(format!(
+                "the subscriptions of this connection may take {bytes_max} bytes: unsubscribe from some, or \
+                 use another connection"
+            ));
+        }
+        Ok(())
+    }
+
+    fn set_subscription_bytes(&self, state: &mut State, bytes: usize) {
+        state.subscription_bytes = bytes;
+        state.permit = self.pool.force_acquire(UNMETERED, bytes.saturating_sub(CONNECTION_BYTES_MAX));
     }
 
     pub(super) fn names(&self, namespace: Namespace) -> Vec<Bytes> {
@@ -84,7 +111,8 @@ impl Subscriber {
     pub(super) fn add(&self, topic: &Topic) {
         let state = &mut *self.state.lock();
         state.names[topic.namespace as usize].insert(topic.name.clone());
-        state.subscription_bytes += subscription_bytes(topic.namespace, &topic.name);
+        let bytes = state.subscription_bytes + subscription_bytes(topic.namespace, &topic.name);
+        self.set_subscription_bytes(state, bytes);
         state.sendable.get_or_insert(state.inbox.len());
     }
 
@@ -96,7 +124,8 @@ impl Subscriber {
             state.inbox_bytes -= message_bytes(&message);
         }
         state.names[topic.namespace as usize].remove(&topic.name);
-        state.subscription_bytes -= subscription_bytes(topic.namespace, &topic.name);
+        let bytes = state.subscription_bytes - subscription_bytes(topic.namespace, &topic.name);
+        self.set_subscription_bytes(state, bytes);
     }
 
     /// Records that the output has all confirmations, and that the connection's user is now `caller`.

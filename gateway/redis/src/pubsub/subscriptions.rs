@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_gateway::Call;
 use flotilla_proto::redis_v1::{
     CountRequest, CountResponse, DeliverRequest, DeliverResponse, Namespace, Publication, SubscriberCount,
 };
@@ -23,8 +24,6 @@ use crate::error;
 use crate::server::glob::Glob;
 use crate::value::Value;
 
-/// The memory of one connection's subscriptions.
-const SUBSCRIBER_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The [`pattern_weight`] of a node's distinct patterns. It bounds the time to match one message.
 const PATTERNS_MAX: usize = 16 * 1024;
 /// The [`name_bytes`] of one `PUBSUB` command.
@@ -177,17 +176,22 @@ impl Subscriptions {
     pub(super) fn prepare(
         &self,
         subscriber: &Subscriber,
-        caller: &Caller,
+        call: &Call,
         namespace: Namespace,
         names: &[Bytes],
     ) -> Result<Vec<Topic>, Value> {
         let bytes: usize = names.iter().map(|name| subscription_bytes(namespace, name)).sum();
-        if subscriber.subscription_bytes() + bytes > SUBSCRIBER_BYTES_MAX {
-            return Err(Value::error(format!(
-                "ERR the subscriptions of a connection may take {SUBSCRIBER_BYTES_MAX} bytes: unsubscribe \
-                 from some, or use another connection"
-            )));
-        }
+        let caller = &call.caller;
+        let refuse = |error: String| {
+            let command = match namespace {
+                Namespace::Channel => "subscribe",
+                Namespace::Pattern => "psubscribe",
+                Namespace::ShardChannel => "ssubscribe",
+            };
+            call.quota.report_oversized(caller, command, &error);
+            Value::error(format!("ERR {error}"))
+        };
+        subscriber.check_memory(bytes).map_err(refuse)?;
         let account = caller.account();
         if namespace == Namespace::Pattern {
             let state = self.0.lock();
@@ -195,8 +199,8 @@ impl Subscriptions {
             let weight: usize = new.map(|name| pattern_weight(namespace, name)).sum();
             let has_share = shares::check(&state.pattern_users, account, PATTERNS_MAX as u64).is_ok();
             if state.pattern_weight + weight > PATTERNS_MAX || weight > 0 && !has_share {
-                return Err(Value::error(format!(
-                    "ERR a node may have {PATTERNS_MAX} distinct patterns, counting one more for each 64 \
+                return Err(refuse(format!(
+                    "a node may have {PATTERNS_MAX} distinct patterns, counting one more for each 64 \
                      bytes, and a user only its share: subscribe to channels instead"
                 )));
             }

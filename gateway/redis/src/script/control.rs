@@ -7,41 +7,38 @@ use flotilla_server::auth::Caller;
 use parking_lot::Mutex;
 
 use crate::Value;
+use crate::limits::Limits;
 use crate::overlay::Stop;
 
-/// How long one run of a script may take. This is also when Redis calls a script busy.
+/// How long one run of a script may take besides the time that it earns. Redis calls a script busy then.
 pub(super) const RUN_TIME_MAX: Duration = Duration::from_secs(5);
-/// The most memory that one run may allocate in its VM, including garbage that is not collected yet.
-pub(super) const MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// How long a script must have run before `SCRIPT KILL` ends it. The short scripts that happen to run at that
 /// moment are not meant.
 const KILLABLE_AFTER: Duration = Duration::from_millis(100);
 /// How often a run checks that its user may still run scripts.
 const PERMISSION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The interrupts for which a run may go on after a guess, at least. They suffice for thousands of commands.
-const SPECULATIVE_INTERRUPTS_MIN: u64 = 100_000;
+/// The interrupts for which a run may go on after a guess, at least, for each key that it may read.
+const SPECULATIVE_INTERRUPTS_PER_KEY: u64 = 6;
+/// The start of the reply of a script that has exceeded a limit on a size.
+const EXCEEDED: &str = "ERR the script exceeded the limit of";
 
 /// Returns the reply of a script that `SCRIPT KILL` has stopped.
 pub(super) fn killed() -> Value {
     Value::error("ERR Script killed by user with SCRIPT KILL...")
 }
 
-/// Returns the end of a run that has exceeded a limit.
+/// Returns the end of a run that has exceeded a limit on a size.
 pub(super) fn exceeded(what: &str, bytes_max: usize) -> Stop {
+    let mib = bytes_max >> 20;
     Stop::Abort(Value::error(format!(
-        "ERR the script exceeded the limit of {} MiB for {what}, and nothing was written: split its work",
-        bytes_max >> 20
+        "{EXCEEDED} {mib} MiB for {what}, and nothing was written: split its work"
     )))
 }
 
-/// Returns the end of a run that has exceeded its memory. `Eval::run` replaces it by the limit that applies.
-pub(super) fn out_of_memory() -> Stop {
-    exceeded("its memory", MEMORY_BYTES_MAX)
-}
-
-/// Returns whether `stop` is that of [`out_of_memory`].
-pub(super) fn is_out_of_memory(stop: &Stop) -> bool {
-    matches!((stop, &out_of_memory()), (Stop::Abort(reply), Stop::Abort(expected)) if reply == expected)
+/// Returns the message of `stop` if that is from [`exceeded`].
+pub(super) fn exceeded_message(stop: &Stop) -> Option<&str> {
+    let Stop::Abort(Value::Error(text)) = stop else { return None };
+    str::from_utf8(text).ok().filter(|text| text.starts_with(EXCEEDED))?.strip_prefix("ERR ")
 }
 
 /// The state of a VM's current run, which the VM shares with its callbacks and with `SCRIPT KILL`.
@@ -54,6 +51,9 @@ struct Run {
     /// This is real time, because it limits the use of a real thread.
     started: Instant,
     time_max: Duration,
+    /// What the progress of the run has added to `time_max`.
+    earned_time: Duration,
+    limits: Limits,
     /// The number of interrupts so far, which measures the run's work.
     interrupts: u64,
     /// The number at which the run is stopped, once it depends on a guess.
@@ -69,12 +69,14 @@ struct Run {
 
 impl Control {
     /// Starts a run.
-    pub fn begin(&self, caller: Caller, seed: u64, time_max: Duration) {
+    pub fn begin(&self, caller: Caller, seed: u64, time_max: Duration, limits: Limits) {
         let run = Run {
             caller,
             process: Process::current(),
             started: Instant::now(),
             time_max,
+            earned_time: Duration::ZERO,
+            limits,
             interrupts: 0,
             interrupts_max: None,
             checked_after: Duration::ZERO,
@@ -89,11 +91,29 @@ impl Control {
         self.0.lock().take()?.stop
     }
 
+    /// Returns the limits of the current run.
+    pub fn limits(&self) -> Limits {
+        self.0.lock().as_ref().map_or(Limits::ORDINARY, |run| run.limits)
+    }
+
+    /// Returns the end of a run that has exceeded its memory.
+    pub fn out_of_memory(&self) -> Stop {
+        exceeded("its memory", self.limits().script_bytes)
+    }
+
+    /// Extends the time limit of the run by `earned_time` in all.
+    pub fn extend_time(&self, earned_time: Duration) {
+        if let Some(run) = self.0.lock().as_mut() {
+            run.earned_time = run.earned_time.max(earned_time);
+        }
+    }
+
     /// Limits the rest of the run, because it depends on a guess, and a wrong one may make it loop for ever.
     /// It may at least double its work, so a long script needs few runs.
     pub fn speculate(&self) {
         if let Some(run) = self.0.lock().as_mut() {
-            run.interrupts_max.get_or_insert(2 * run.interrupts + SPECULATIVE_INTERRUPTS_MIN);
+            let least = SPECULATIVE_INTERRUPTS_PER_KEY * run.limits.txn.keys as u64;
+            run.interrupts_max.get_or_insert(2 * run.interrupts + least);
         }
     }
 
@@ -110,7 +130,7 @@ impl Control {
             run.checked_after = elapsed;
             run.stop = run.caller.check_script().err().map(|denial| Stop::Abort(crate::error::reply(denial)));
         }
-        if run.stop.is_none() && elapsed > run.time_max {
+        if run.stop.is_none() && elapsed > run.time_max + run.earned_time {
             run.stop = Some(Stop::Abort(Value::error(format!(
                 "ERR the script exceeded the time limit of {:?}, and nothing was written: split its work",
                 run.time_max

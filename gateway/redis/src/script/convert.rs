@@ -10,9 +10,6 @@ use super::control::{Control, exceeded};
 use crate::value::format_double;
 use crate::{Protocol, Value};
 
-/// The size of a script's reply, and of the arguments of one command. Lua shares strings and tables, so a
-/// copy can be far larger than the VM's memory.
-pub(super) const COPY_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The most arguments of a command, which is a few more than Lua 5.1 can pass.
 const ARGUMENTS_MAX: usize = 8192;
 /// The depth of nested tables in a reply.
@@ -24,17 +21,18 @@ pub(super) struct Reader<'a> {
     /// What is being copied, for the error.
     what: &'static str,
     bytes: usize,
+    bytes_max: usize,
 }
 
 impl<'a> Reader<'a> {
     pub fn new(control: &'a Control, what: &'static str) -> Self {
-        Self { control, what, bytes: 0 }
+        Self { control, what, bytes: 0, bytes_max: control.limits().copied_bytes }
     }
 
     fn count(&mut self, bytes: usize) -> mlua::Result<()> {
         self.bytes += bytes;
-        if self.bytes > COPY_BYTES_MAX {
-            return Err(self.control.stop(exceeded(self.what, COPY_BYTES_MAX)));
+        if self.bytes > self.bytes_max {
+            return Err(self.control.stop(exceeded(self.what, self.bytes_max)));
         }
         Ok(())
     }

@@ -35,14 +35,14 @@ use bytes::Bytes;
 use flotilla_env::memory::Share;
 use flotilla_env::resource::Resource;
 use flotilla_env::{Environment, Random};
+use flotilla_gateway::{Error, Reason};
 use flotilla_server::auth::Caller;
-use flotilla_server::quota::SCRIPT_THREADS;
 use flotilla_types::shares::{Account, UNMETERED};
 use parking_lot::Mutex;
 
 use self::cache::{Cache, Origin};
 pub(super) use self::commands::COMMANDS;
-use self::control::{Control, MEMORY_BYTES_MAX, RUN_TIME_MAX, exceeded, is_out_of_memory, killed};
+use self::control::{Control, RUN_TIME_MAX, exceeded_message, killed};
 use self::source::{Sha, Source, Writes};
 use self::vm::Vm;
 use super::command::{Flags, Request, Script};
@@ -65,8 +65,6 @@ struct Inner {
     random: Arc<dyn Random>,
     /// Each run counts as the memory that it may allocate.
     memory: Resource,
-    /// Held by the one run that may allocate [`Scripts::large_run_bytes`].
-    large_run: Mutex<()>,
 }
 
 /// How a command names its script.
@@ -93,7 +91,6 @@ impl Scripts {
             loads: Resource::new(1),
             random: Arc::clone(&env.random),
             memory: env.memory.pool(Share::Scripts).clone(),
-            large_run: Mutex::default(),
         }))
     }
 
@@ -152,19 +149,8 @@ impl Scripts {
             source,
             seed: self.0.random.next_u64(),
             time_max: RUN_TIME_MAX,
-            is_large: AtomicBool::new(false),
             is_killed: AtomicBool::new(false),
         })
-    }
-
-    /// Returns the memory that a run may allocate at first. All threads together get half of the share.
-    fn run_bytes(&self) -> usize {
-        (self.0.memory.capacity() / 2 / SCRIPT_THREADS).min(MEMORY_BYTES_MAX)
-    }
-
-    /// Returns the memory for a script that has exceeded [`Self::run_bytes`]. It adds the other half.
-    fn large_run_bytes(&self) -> usize {
-        (self.run_bytes() + self.0.memory.capacity() / 2).min(MEMORY_BYTES_MAX)
     }
 
     /// Returns an idle VM, or else a new one.
@@ -172,7 +158,7 @@ impl Scripts {
         if let Some(vm) = self.0.idle.lock().pop() {
             return Ok(vm);
         }
-        let vm = Vm::new().map_err(|error| vm::failure(&error))?;
+        let vm = Vm::new().map_err(|error| vm::failure(&error, &Control::default()))?;
         let mut controls = self.0.controls.lock();
         controls.retain(|control| control.strong_count() > 0);
         controls.push(Arc::downgrade(&vm.control));
@@ -200,8 +186,6 @@ struct Eval {
     seed: u64,
     /// The time limit of each run.
     time_max: Duration,
-    /// Whether a run has exceeded [`Scripts::run_bytes`].
-    is_large: AtomicBool,
     /// Whether a run was killed. The script then does not start again, even if that run is discarded.
     is_killed: AtomicBool,
 }
@@ -212,19 +196,12 @@ impl Script for Eval {
             return Err(Stop::Abort(killed()));
         }
         let bytecode = self.scripts.compile(&self.source)?;
-        let bytes_max = self.memory_bytes_max();
-        let _large_run = if bytes_max > self.scripts.run_bytes() {
-            let busy = "TRYAGAIN other scripts are using this node's memory for scripts, and nothing was \
-                        written: retry, or raise --memory-limit-bytes";
-            let turn = self.scripts.0.large_run.try_lock_for(self.time_max);
-            Some(turn.ok_or_else(|| Stop::Abort(Value::error(busy)))?)
-        } else {
-            None
-        };
-        let _memory = self.scripts.0.memory.force_acquire(UNMETERED, bytes_max);
+        // The permit of a large request includes its VM.
+        let bytes = if overlay.limits.is_large { 0 } else { overlay.limits.script_bytes };
+        let _memory = self.scripts.0.memory.force_acquire(UNMETERED, bytes);
         let mut vm = self.scripts.take_vm()?;
         let result = vm.run(self, bytecode, overlay);
-        if vm.is_reusable(self.scripts.run_bytes()) {
+        if vm.is_reusable(self.scripts.0.memory.capacity()) {
             self.scripts.0.idle.lock().push(vm);
         }
         if matches!(&result, Err(Stop::Abort(reply)) if *reply == killed()) {
@@ -233,14 +210,10 @@ impl Script for Eval {
         if !overlay.has_missing_keys() {
             self.source.has_run.store(true, Ordering::Relaxed);
         }
-        if !result.as_ref().is_err_and(is_out_of_memory) {
-            return result;
-        }
-        if bytes_max == self.scripts.large_run_bytes() {
-            return Err(exceeded("its memory", bytes_max));
-        }
-        self.is_large.store(true, Ordering::Relaxed);
-        Err(Stop::Missing)
+        result.map_err(|stop| match exceeded_message(&stop) {
+            Some(message) => overlay.exceed(Error::new(Reason::TooLarge, message)),
+            None => stop,
+        })
     }
 
     fn undeclared_writer(&self) -> Option<[u8; 20]> {
@@ -251,15 +224,6 @@ impl Script for Eval {
 }
 
 impl Eval {
-    /// Returns the memory that the next run may allocate.
-    fn memory_bytes_max(&self) -> usize {
-        if self.is_large.load(Ordering::Relaxed) {
-            self.scripts.large_run_bytes()
-        } else {
-            self.scripts.run_bytes()
-        }
-    }
-
     /// Runs a command for the script. An error reply is a result, which the script may handle.
     fn call(&self, overlay: &mut Overlay, args: Vec<Bytes>) -> Result<Value, Stop> {
         let request = match Request::resolve(args) {

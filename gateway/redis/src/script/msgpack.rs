@@ -4,7 +4,6 @@ use mlua::{Error, Lua, Table, Value};
 use rmp::{Marker, decode, encode};
 
 use super::control::{Control, exceeded};
-use super::convert::COPY_BYTES_MAX;
 
 /// As in Redis, tables that are nested deeper are packed as nil, which also ends cycles.
 const PACK_DEPTH_MAX: usize = 16;
@@ -15,7 +14,7 @@ const VALUES_PER_CHECK: usize = 64;
 
 /// Encodes the first `count` elements of `values`.
 pub(super) fn pack(control: &Control, values: &Table, count: usize) -> mlua::Result<Vec<u8>> {
-    let mut encoder = Encoder { control, output: Vec::new() };
+    let mut encoder = Encoder { control, output: Vec::new(), bytes_max: control.limits().copied_bytes };
     (1..=count).try_for_each(|index| encoder.value(&values.raw_get(index)?, 0))?;
     Ok(encoder.output)
 }
@@ -45,13 +44,14 @@ pub(super) fn unpack(
 struct Encoder<'a> {
     control: &'a Control,
     output: Vec<u8>,
+    bytes_max: usize,
 }
 
 impl Encoder<'_> {
     /// Stops the run unless the output has room for `bytes` more.
     fn check_size(&self, bytes: usize) -> mlua::Result<()> {
-        if self.output.len() + bytes > COPY_BYTES_MAX {
-            return Err(self.control.stop(exceeded("the result of cmsgpack.pack", COPY_BYTES_MAX)));
+        if self.output.len() + bytes > self.bytes_max {
+            return Err(self.control.stop(exceeded("the result of cmsgpack.pack", self.bytes_max)));
         }
         Ok(())
     }

@@ -2,7 +2,6 @@
 //! the replies of ordinary scripts with those of Redis.
 
 use flotilla_client::Reply;
-use flotilla_env::memory::{LIMIT_BYTES_MIN, MemoryBudget};
 use flotilla_types::shares::UNMETERED;
 
 use super::cache::{SCRIPTS_MAX, TEXT_BYTES_MAX};
@@ -126,16 +125,12 @@ fn search_that_could_not_be_interrupted_is_refused() {
 }
 
 #[test]
-fn scripts_on_a_small_node_take_turns_with_most_of_their_share() {
-    let memory = MemoryBudget::new(LIMIT_BYTES_MIN);
-    let scripts = Scripts::new(&Environment { memory, ..Environment::real() });
-    let largest_value = "local n = redis.call('incr', 'k') return n .. ' ' .. #('a'):rep(2^23)";
-    assert_eq!(outcome(&scripts, largest_value, AMPLE), "1 8388608");
-    assert!(outcome(&scripts, "return #('a'):rep(2^25)", AMPLE).contains("20 MiB for its memory"));
-    let _other = scripts.0.large_run.lock();
-    assert_eq!(outcome(&scripts, "return 'small'", AMPLE), "small");
-    assert!(outcome(&scripts, largest_value, Duration::from_millis(200)).starts_with("aborted"));
-    assert_eq!(scripts.0.memory.used(), 0);
+fn script_that_keeps_writing_new_keys_outlasts_the_time_limit() {
+    // The keys earn 4 seconds.
+    let script = "for i = 1, 10000 do redis.call('set', i, 1) end \
+                  local stop = os.clock() + 0.2 while os.clock() < stop do end return 'done'";
+    let repeating = script.replace("'set', i", "'set', 1");
+    check(Duration::from_millis(150), &[(script, "done"), (&repeating, "the time limit of 150ms")]);
 }
 
 #[test]

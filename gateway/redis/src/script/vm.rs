@@ -4,13 +4,14 @@ use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use flotilla_server::quota::SCRIPT_THREADS;
 use mlua::chunk::ChunkMode;
 use mlua::{
     Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value as LuaValue, VmState, ffi,
 };
 
 use super::Eval;
-use super::control::{Control, out_of_memory};
+use super::control::Control;
 use super::convert::{Reader, Writer};
 use super::msgpack;
 use super::source::{Sha, sha};
@@ -69,23 +70,21 @@ impl Vm {
         Ok(Self { control, globals, runner, loaded: HashMap::new(), lua })
     }
 
-    /// Returns whether the VM is small enough to be kept for another run, which may allocate `run_bytes`.
-    pub fn is_reusable(&self, run_bytes: usize) -> bool {
-        self.lua.used_memory() <= IDLE_BYTES_MAX.min(run_bytes / 2)
+    /// Returns whether the VM is small enough to be kept for another run, if all VMs have `share_bytes`.
+    pub fn is_reusable(&self, share_bytes: usize) -> bool {
+        self.lua.used_memory() <= IDLE_BYTES_MAX.min(share_bytes / 4 / SCRIPT_THREADS)
     }
 
     /// Runs `eval`, whose script compiles to `bytecode`, within its limits.
     pub fn run(&mut self, eval: &Eval, bytecode: &[u8], overlay: &mut Overlay) -> Result<Value, Stop> {
-        let script = self.load(eval.source.sha, bytecode).map_err(|error| failure(&error))?;
-        self.control.begin(eval.caller.clone(), eval.seed, eval.time_max);
+        let script = self.load(eval.source.sha, bytecode).map_err(|error| failure(&error, &self.control))?;
+        self.control.begin(eval.caller.clone(), eval.seed, eval.time_max, overlay.limits);
         if overlay.has_missing_keys() {
             self.control.speculate();
         }
         let reply = self.call(script, eval, overlay).and_then(|outcome| self.reply(outcome, eval));
-        match self.control.end() {
-            Some(stop) => Err(stop),
-            None => reply.map_err(|error| failure(&error)),
-        }
+        let reply = reply.map_err(|error| failure(&error, &self.control));
+        self.control.end().map_or(reply, Err)
     }
 
     fn load(&mut self, sha: Sha, bytecode: &[u8]) -> mlua::Result<Function> {
@@ -104,6 +103,7 @@ impl Vm {
         let writer = Writer { lua, control };
         let arguments = |list: &Table, count: usize| Reader::new(control, "a command").arguments(list, count);
         let database = Cell::new(overlay.database());
+        let bytes_max = overlay.limits.script_bytes;
         lua.scope(|scope| {
             let call = scope.create_function_mut(|_, (list, count, version): (Table, usize, u8)| {
                 let reply = match arguments(&list, count)? {
@@ -111,6 +111,7 @@ impl Vm {
                     Err(reply) => reply,
                 };
                 database.set(overlay.database());
+                control.extend_time(overlay.earned_time());
                 if overlay.has_missing_keys() {
                     control.speculate();
                 }
@@ -121,7 +122,7 @@ impl Vm {
                     arguments(&list, count)?.map(|args| eval.check(database.get(), args));
                 writer.reply(&reply, Protocol::Resp3)
             })?;
-            lua.set_memory_limit(lua.used_memory() + eval.memory_bytes_max())?;
+            lua.set_memory_limit(lua.used_memory() + bytes_max)?;
             let outcome = writer.strings(&eval.keys).and_then(|keys| {
                 self.runner.call((script, keys, writer.strings(&eval.arguments)?, call, is_allowed))
             });
@@ -180,10 +181,10 @@ fn protocol(is_resp3: bool) -> Protocol {
 }
 
 /// Returns the end of a run in which the VM failed, rather than the script.
-pub(super) fn failure(error: &mlua::Error) -> Stop {
+pub(super) fn failure(error: &mlua::Error, control: &Control) -> Stop {
     match error {
-        mlua::Error::MemoryError(_) => out_of_memory(),
-        mlua::Error::CallbackError { cause, .. } => failure(cause),
+        mlua::Error::MemoryError(_) => control.out_of_memory(),
+        mlua::Error::CallbackError { cause, .. } => failure(cause, control),
         _ => Stop::Abort(Value::error(format!("ERR the script failed, and nothing was written: {error}"))),
     }
 }
@@ -192,7 +193,7 @@ pub(super) fn failure(error: &mlua::Error) -> Stop {
 /// each would need one of mlua's limited references.
 fn native_functions(lua: &Lua, control: &Arc<Control>) -> mlua::Result<Table> {
     let [stopper, aborter, random, seeder] = [control; 4].map(Arc::clone);
-    let stop = lua.create_function(move |_, ()| Err::<(), _>(stopper.stop(out_of_memory())))?;
+    let stop = lua.create_function(move |_, ()| Err::<(), _>(stopper.stop(stopper.out_of_memory())))?;
     let abort = lua.create_function(move |_, text: String| {
         Err::<(), _>(aborter.stop(Stop::Abort(Value::error(text))))
     })?;

@@ -19,10 +19,10 @@ use tonic::{Response, Status};
 
 use super::handshake::protocol_number;
 use super::{DEFAULT_USER, Server, answer, audited, is, number, quote};
-use crate::batch::REPLY_BYTES_MAX;
 use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
+use crate::limits::Limits;
 use crate::parser::parse_integer;
 use crate::peers::{CALL_TIMEOUT, Peer};
 use crate::pubsub::Subscriber;
@@ -273,9 +273,10 @@ async fn find(state: &mut ConnectionState, filter: &ClientsRequest) -> Result<Fo
     let mut bytes = 0;
     let mut merge = |node: u64, response: ClientsResponse| {
         bytes += response.lines.len();
-        if bytes > REPLY_BYTES_MAX {
+        let bytes_max = Limits::ORDINARY.reply_bytes;
+        if bytes > bytes_max {
             return Err(Value::error(format!(
-                "ERR the list of clients exceeds {REPLY_BYTES_MAX} bytes: select fewer, by TYPE or ID"
+                "ERR the list of clients exceeds {bytes_max} bytes: select fewer, by TYPE or ID"
             )));
         }
         memory.extend(quota.acquire_memory(response.lines.len()));

@@ -29,15 +29,12 @@ use super::{answer, audited, is, is_flush_mode, number};
 use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
+use crate::limits::Limits;
 use crate::overlay::{Overlay, Stop};
 use crate::value::Value;
 
 /// The maximum number of keys that `KEYS` examines, and that `DBSIZE` counts for a user with prefixes.
 pub(super) const EXAMINED_KEYS_MAX: usize = 1_000_000;
-/// The maximum number of keys that `KEYS` returns.
-pub(crate) const RETURNED_KEYS_MAX: usize = 100_000;
-/// The total length of the keys at which `KEYS` fails and `SCAN` ends its reply.
-pub(crate) const RETURNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The number of live keys up to which `DBSIZE` leaves out those that have expired.
 const COUNTED_KEYS_MAX: usize = 10_000;
 /// The difference between clocks up to which keys with one deadline are listed together.
@@ -104,6 +101,7 @@ fn keys_in_batch(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 async fn find_keys(gateway: &Gateway, call: &Call, database: u8, glob: &Glob) -> Result<Value, Error> {
     let mut reader =
         gateway.key_set_reader(call, readable_prefixes(&call.caller, database, glob.prefix())?).await?;
+    let Limits { listed_keys, listed_bytes, .. } = Limits::large(gateway);
     loop {
         reader.begin_attempt().await?;
         let mut found = FoundKeys::default();
@@ -111,13 +109,15 @@ async fn find_keys(gateway: &Gateway, call: &Call, database: u8, glob: &Glob) ->
             if glob.matches(&name_of(&entry.key)) {
                 found.push(call, entry, expires_at_ms);
             }
-            found.continue_within(RETURNED_KEYS_MAX, RETURNED_BYTES_MAX)
+            found.continue_within(listed_keys, listed_bytes)
         };
         if reader.visit_keys(EXAMINED_KEYS_MAX, visit).await?.is_none() {
-            return Ok(Value::error(format!(
-                "ERR KEYS examines at most {EXAMINED_KEYS_MAX} keys, and returns at most {RETURNED_KEYS_MAX} \
-                 keys and {RETURNED_BYTES_MAX} bytes: use SCAN, or start the pattern with a longer prefix"
-            )));
+            let error = format!(
+                "KEYS examines at most {EXAMINED_KEYS_MAX} keys, and returns at most {listed_keys} keys and \
+                 {listed_bytes} bytes: use SCAN, or start the pattern with a longer prefix"
+            );
+            call.quota.report_oversized(&call.caller, "keys", &error);
+            return Err(Error::new(Reason::TooLarge, error));
         }
         if found.remove_expired(gateway, &reader).await? && reader.is_unchanged().await? {
             return Ok(Value::Array(found.keys.iter().map(|(key, _)| Value::Bulk(name_of(key))).collect()));

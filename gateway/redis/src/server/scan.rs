@@ -32,7 +32,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::glob::Glob;
-use super::keyspace::{RETURNED_BYTES_MAX, keys_request, name_of, readable_prefixes};
+use super::keyspace::{keys_request, name_of, readable_prefixes};
 use super::{Server, answer, is, quote};
 use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
@@ -52,6 +52,8 @@ const CURSORS_MAX: usize = 4096;
 const COUNT_DEFAULT: usize = 10;
 /// The most keys that one call examines, or in the [`HASHED_PASS`] returns.
 const COUNT_MAX: usize = 10_000;
+/// The total length of the keys at which a call ends its reply.
+const RETURNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The number of keys up to which the first call returns all of them, whatever `COUNT` says.
 const SINGLE_CALL_KEYS: usize = 100;
 /// The most shards that one call reads.

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_env::Environment;
+use flotilla_env::memory::{LIMIT_BYTES_DEFAULT, MemoryBudget};
 use flotilla_server::auth::{Access, Enforcement};
 use flotilla_server::quota::ClientQuota;
 use flotilla_types::NodeId;
 use tokio::runtime::{Builder, Runtime};
 
 use super::store::Store;
-use super::{execute, gateway_in};
+use super::{execute, gateway_at};
 use crate::NodeInfo;
 use crate::connection_state::ConnectionState;
 use crate::dispatch::{self, Step};
@@ -24,30 +25,42 @@ pub(super) struct Client {
     pub store: Store,
     pub state: RefCell<ConnectionState>,
     pub runtime: Runtime,
+    memory_bytes: usize,
+    cluster_version: u32,
 }
 
-fn connect(store: &Store, runtime: &Runtime) -> ConnectionState {
+fn connect(store: &Store, runtime: &Runtime, memory_bytes: usize, cluster_version: u32) -> ConnectionState {
     let _context = runtime.enter();
     let env = Environment {
         network: Arc::new(store.clone()),
         clock: Arc::new(store.clone()),
+        memory: MemoryBudget::new(memory_bytes),
         ..Environment::real()
     };
     let info = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
-    let server = Server::new(Executor::new(gateway_in(&env)), Access::new(Enforcement::Off), info);
+    let gateway = gateway_at(&env, cluster_version);
+    // The limits follow from the topology, which a task sets.
+    drop(runtime.block_on(gateway.begin(super::call().deadline())));
+    let server = Server::new(Executor::new(gateway), Access::new(Enforcement::Off), info);
     ConnectionState::new(&server, ClientQuota::standalone(), None, None)
 }
 
 impl Client {
+    /// Returns a client of a node whose transactions have the limits of 0.1.0.
     pub fn new() -> Self {
+        Self::of_node(LIMIT_BYTES_DEFAULT, 1)
+    }
+
+    pub fn of_node(memory_bytes: usize, cluster_version: u32) -> Self {
         let store = Store::default();
         let runtime = Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-        Self { state: RefCell::new(connect(&store, &runtime)), store, runtime }
+        let state = RefCell::new(connect(&store, &runtime, memory_bytes, cluster_version));
+        Self { store, state, runtime, memory_bytes, cluster_version }
     }
 
     /// Connects to another node, whose page cache is empty.
     pub fn forget_pages(&self) {
-        self.state.replace(connect(&self.store, &self.runtime));
+        self.state.replace(connect(&self.store, &self.runtime, self.memory_bytes, self.cluster_version));
     }
 
     pub fn run_args(&self, args: &[&[u8]]) -> Value {

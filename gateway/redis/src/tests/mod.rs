@@ -5,6 +5,7 @@ mod client;
 mod connection;
 mod execution;
 mod hashes_sets_lists;
+mod large;
 mod paging;
 mod pubsub;
 mod sorted_sets;
@@ -86,6 +87,11 @@ fn silent_gateway() -> Gateway {
 
 /// Returns a gateway of a cluster with two groups, each of which has one shard.
 fn gateway_in(env: &Environment) -> Gateway {
+    gateway_at(env, 1)
+}
+
+/// Like [`gateway_in`], at `cluster_version`.
+fn gateway_at(env: &Environment, cluster_version: u32) -> Gateway {
     let node = NodeRecord {
         node: 2,
         address: "client:2".into(),
@@ -96,7 +102,7 @@ fn gateway_in(env: &Environment) -> Gateway {
     let groups =
         [1, 2].map(|gid| GroupRecord { gid, replicas: replicas.clone(), ..Default::default() }).into();
     let registry = Registry { revision: 1, shards: 2, nodes: vec![node], groups, ..Default::default() };
-    let config = ShardConfig { num: 1, shards: vec![1, 2], cluster_version: 1 };
+    let config = ShardConfig { num: 1, shards: vec![1, 2], cluster_version };
     let view = TopologyView { config: Arc::new(config), registry: Arc::new(registry) };
     let topology = stream::iter([view]).chain(stream::pending()).boxed();
     Gateway::new(GatewayOptions { cluster: ClusterId::default(), node: NodeId(1), topology }, env)

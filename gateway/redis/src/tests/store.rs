@@ -12,11 +12,10 @@ use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{
-    CommandStreamRequest, CommandStreamResponse, Compare, PollKeyRequest, PollKeyResponse, ReserveRequest,
-    TaggedReply, ValueType,
+    CommandResponse, CommandStreamRequest, CommandStreamResponse, Compare, LargeCommandRequest,
+    PollKeyRequest, PollKeyResponse, ReserveRequest, TaggedReply, ValueType,
 };
 use flotilla_types::keys::{generation_of, page_key, split_database};
-use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::{Wire, slot_of_key};
 use futures::StreamExt;
 use http::{HeaderMap, HeaderValue};
@@ -58,6 +57,8 @@ pub(super) struct State {
     pub loads: u64,
     /// The requests that write, whether or not their comparisons held.
     pub commits: u64,
+    /// The requests that exceed the limits of the public APIs.
+    pub large_commands: u64,
     /// The requests that only compare keys.
     pub validations: u64,
     /// If set, the clock also advances with the time since then.
@@ -178,7 +179,7 @@ impl State {
                 let code = if self.rows.remove(&delete.key).is_some() { Code::Ok } else { Code::NoKey };
                 Reply { code: code.into(), ..Reply::default() }
             }
-            Kind::Txn(txn) if self.touched_bytes(&txn.then_ops) > TXN_BYTES_MAX => {
+            Kind::Txn(txn) if self.touched_bytes(&txn.then_ops) > txn.limits().bytes => {
                 Reply::refused(Code::TooLarge, "too many bytes")
             }
             Kind::Txn(txn) if txn.compares.iter().all(|compare| self.holds(compare)) => {
@@ -246,6 +247,12 @@ impl State {
             self.reserved.extend(request.keys);
             return Vec::new();
         }
+        if path.ends_with("/LargeCommand") {
+            let command = LargeCommandRequest::decode_from(message).expect("a command").command;
+            let reply = Reply { gid: command.gid, ..self.execute(&command.op.expect("an operation")) };
+            self.large_commands += 1;
+            return CommandResponse { reply: Some(reply) }.to_bytes().to_vec();
+        }
         let mut replies = Vec::new();
         for tagged in CommandStreamRequest::decode_from(message).expect("commands").commands {
             let command = tagged.command.expect("a command");
@@ -273,7 +280,10 @@ impl Store {
 
     fn respond(self, request: http::Request<Body>) -> http::Response<Body> {
         let path = request.uri().path().to_owned();
-        if !["/Reserve", "/PollKey", "/CommandStream"].iter().any(|name| path.ends_with(name)) {
+        if !["/Reserve", "/PollKey", "/CommandStream", "/LargeCommand"]
+            .iter()
+            .any(|name| path.ends_with(name))
+        {
             return tonic::Status::unavailable("not served").into_http();
         }
         let mut trailers = HeaderMap::new();

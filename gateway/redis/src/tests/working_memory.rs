@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use flotilla_env::memory::{LIMIT_BYTES_MIN, MemoryBudget, Share};
+use flotilla_env::resource::Resource;
+use flotilla_gateway::Reason;
 use flotilla_types::shares::UNMETERED;
 
 use super::{Client, call};
@@ -52,7 +54,9 @@ async fn command_stays_within_the_share_and_fails_beyond_it_without_waiting() {
     let mut meter = Meter::new(memory);
     assert!(meter.charge(share + 1).is_err() && meter.shortage().is_none());
     assert!(meter.charge(share).is_err() && meter.shortage() == Some(share));
-    let mut meter = Meter::acquire(memory, UNMETERED, share, call().deadline()).await.unwrap();
-    assert!(meter.charge(share).is_ok());
-    assert_eq!(memory.used(), share);
+    let refused = Meter::acquire(memory, UNMETERED, share, call().deadline()).await;
+    assert!(refused.is_err_and(|error| error.reason == Reason::TooLarge));
+    let mut meter = Meter::acquire_large(memory, &Resource::new(1), UNMETERED).await.unwrap();
+    assert!(meter.charge(share).is_ok() && meter.charge(1).is_err());
+    assert_eq!(memory.used(), share / 4 * 3);
 }

@@ -42,6 +42,11 @@ impl Tree {
         })
     }
 
+    /// Succeeds once all pages are in memory.
+    pub fn prefetch_all(&self, pages: &mut dyn Pages) -> Result<(), Fault> {
+        self.read(pages, |reader| reader.visit(&self.root))
+    }
+
     /// Returns the entries with `ranks`, as far as they exist.
     pub fn entries(&self, pages: &mut dyn Pages, ranks: Range<usize>) -> Result<Vec<Entry>, Fault> {
         let mut entries = Vec::new();
@@ -156,6 +161,14 @@ impl Reader<'_> {
                 Some(Body::Node(child)) => self.collect(&child, &ranks, entries),
                 Some(Body::Leaf(leaf)) if self.fault.is_none() => entries.extend(leaf.entries(ranks)),
                 _ => {}
+            }
+        }
+    }
+
+    fn visit(&mut self, node: &Node) {
+        for index in (0..node.items().len()).take_while(|_| node.height > 0) {
+            if let Some(Body::Node(child)) = self.child(node, index) {
+                self.visit(&child);
             }
         }
     }

@@ -54,7 +54,7 @@ pub const RPCS: &[(&str, Methods)] = &[
             (Node, &["GetShardsData", "DeleteShardsData", "Reserve", "PollKey"]),
         ],
     ),
-    ("flotilla.kv.v1.TxnService", &[(Node, &["Steps"])]),
+    ("flotilla.kv.v1.TxnService", &[(Node, &["Steps", "LargeCommand"])]),
     (
         "flotilla.raft.v1.RaftService",
         &[(Node, &["StreamAppends", "CheckLeaders", "Vote", "TransferLeader", "InstallSnapshot"])],

@@ -30,6 +30,7 @@ impl NodeContext {
             budgets: crate::limits::by_name(&self.options.settings),
             storage_bytes: self.store.recent_directory_bytes(),
             shares: self.share_usages(),
+            oversized_requests: self.quota.oversized_requests(),
             setup,
             memory_critical: self.store.memory().pressure() == Pressure::Critical,
             // Each replica's size may block. One hand-off of the worker thread serves them all, whereas one

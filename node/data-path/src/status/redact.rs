@@ -7,6 +7,7 @@ use flotilla_proto::kv_v1::GetStatusResponse;
 /// hides the names of users and of busy keys, and the settings of backups.
 pub fn status(report: &mut GetStatusResponse) {
     report.shares.clear();
+    report.oversized_requests.clear();
     report.busy_keys.clear();
     let scrub = report.disk_status.as_mut().and_then(|disk| disk.scrub.as_mut());
     let replicas = report.replicas.iter_mut().flat_map(|replica| {

@@ -2,7 +2,7 @@
 
 mod damage;
 mod following;
-mod scripted;
+pub mod scripted;
 mod unattended;
 
 use std::collections::BTreeMap;

@@ -80,6 +80,19 @@ impl Fixture {
         fault: impl Fn(&Arc<World>) + Send + Sync + 'static,
     ) -> Running {
         let writer = Box::pin(self.world.workload_context().connect(WRITER)).await.expect("a client");
+        let reached = self.on_step(step, fault);
+        let ops = keys(&name).into_iter().fold(Ops::new(), |ops, key| ops.append(key, "x"));
+        let call = tokio::spawn(async move { writer.with_timeout(TIMEOUT).txn(ops).await });
+        reached.await;
+        Running { name, call }
+    }
+
+    /// Runs `fault` at the next hit of the probe `step`. The result waits for that.
+    pub fn on_step(
+        &self,
+        step: &'static str,
+        fault: impl Fn(&Arc<World>) + Send + Sync + 'static,
+    ) -> impl Future<Output = ()> {
         let world = Arc::downgrade(&self.world);
         let reached = Arc::new(Notify::new());
         let notify = reached.clone();
@@ -90,10 +103,7 @@ impl Fixture {
                 notify.notify_one();
             }
         });
-        let ops = keys(&name).into_iter().fold(Ops::new(), |ops, key| ops.append(key, "x"));
-        let call = tokio::spawn(async move { writer.with_timeout(TIMEOUT).txn(ops).await });
-        timeout(TIMEOUT, reached.notified()).await.unwrap_or_else(|_| panic!("{name} never hit {step}"));
-        Running { name, call }
+        async move { timeout(TIMEOUT, reached.notified()).await.unwrap_or_else(|_| panic!("nothing hit {step}")) }
     }
 
     /// Returns whether the transaction `name` was applied. Panics unless it was applied to all of its keys

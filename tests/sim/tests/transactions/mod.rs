@@ -3,6 +3,7 @@
 
 mod fixture;
 mod groups;
+mod large;
 mod outages;
 
 use std::collections::BTreeSet;

@@ -7,11 +7,11 @@ use flotilla_env::Credentials;
 use flotilla_proto::v1::GetRequest;
 use flotilla_types::keys::database_prefix;
 
-use super::{Connection, one_node, start};
+use super::{Connection, one_node, one_small_node, start};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn database_is_apart_from_other_databases_roles_and_apis() {
-    let cluster = start(one_node().secure().http()).await;
+    let cluster = start(one_small_node().secure().http()).await;
     let grants = [
         (Permission::Read, "", 0),
         (Permission::Read, "", 1),

@@ -5,7 +5,7 @@ use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, secure};
 use futures::future::join_all;
 
-use super::{Connection, encode, one_node, start};
+use super::{Connection, encode, one_node, one_small_node, start};
 
 const WRITE_AND_SPIN: &str = "redis.call('set', KEYS[1], 'lost') while true do pcall(math.abs, 1) end";
 
@@ -77,7 +77,7 @@ async fn concurrent_scripts_on_three_nodes_are_atomic_also_on_undeclared_keys() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_script_writes_nothing_and_a_failed_one_keeps_its_earlier_writes() {
-    let cluster = start(one_node()).await;
+    let cluster = start(one_small_node()).await;
     let mut client = Connection::open(&cluster, 1).await;
     let mut other = Connection::open(&cluster, 1).await;
     let failed = eval(&mut client, "redis.call('set', KEYS[1], 'kept') error('late')", &["k"]).await;
@@ -87,11 +87,11 @@ async fn stopped_script_writes_nothing_and_a_failed_one_keeps_its_earlier_writes
     for (rest, expected) in [
         ("pcall(string.rep, 'a', 2^29)", "for its memory"),
         (
-            "for i = 1, 17 do local t = {} for j = 1, 2000 do t[j] = 'k' .. (i - 1) * 2000 + j end \
+            "for i = 1, 105 do local t = {} for j = 1, 2000 do t[j] = 'k' .. (i - 1) * 2000 + j end \
              redis.pcall('mset', unpack(t)) end",
-            "writes more than 16384 keys",
+            "writes more than 104857 keys",
         ),
-        ("local s = ('a'):rep(2^22) return {s, s, s, s, s}", "for its reply"),
+        ("local s = ('a'):rep(2^24) return {s, s, s, s}", "for its reply"),
     ] {
         let reply = eval(&mut client, &format!("{write} {rest}"), &["k"]).await;
         assert!(reply.starts_with("-ERR") && reply.contains(expected), "{rest}: {reply:.200}");

@@ -6,7 +6,7 @@ use flotilla_e2e::cluster::{Cluster, key_in_shard, secure};
 use flotilla_proto::ctrl_v1::access::{Grant, Permission};
 use futures::future::join_all;
 
-use super::{Connection, SHARDS, encode, one_node, start};
+use super::{Connection, SHARDS, encode, one_small_node, start};
 
 const MIB: usize = 1024 * 1024;
 
@@ -28,7 +28,7 @@ async fn exec(connection: &mut Connection, commands: &[&str]) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_and_transactions_keep_their_semantics_limits_and_permissions() {
-    let cluster = start(one_node().secure()).await;
+    let cluster = start(one_small_node().secure()).await;
     let mut first = Connection::open(&cluster, 1).await;
     let mut second = Connection::open(&cluster, 1).await;
     check_that_all_paths_agree(&mut first).await;
@@ -118,8 +118,8 @@ async fn check_watch(watcher: &mut Connection, other: &mut Connection) {
         }
     }
     // A pipelined transaction must not run without the protection that it asked for.
-    let too_many: Vec<_> = (0..16_385).map(|index| format!("w{index}")).collect();
-    watcher.expect(&format!("WATCH {}", too_many.join(" ")), "-ERR a connection may watch 16384 keys").await;
+    let too_many: Vec<_> = (0..104_858).map(|index| format!("w{index}")).collect();
+    watcher.expect(&format!("WATCH {}", too_many.join(" ")), "-ERR a connection may watch 104857 keys").await;
     assert_eq!(exec(watcher, &["SET unprotected 1"]).await, "*-1");
 }
 
@@ -127,10 +127,13 @@ async fn check_many_keys(connection: &mut Connection) {
     let keys = (0..16_384).map(|index| format!("many{index}")).collect::<Vec<_>>().join(" ");
     connection.expect(&format!("MSET {} v", keys.replace(' ', " v ")), "+OK").await;
     connection.expect(&format!("MGET {keys}"), &format!("*16384{}", "\r\n$1\r\nv".repeat(16_384))).await;
-    let others = keys.replace("many", "other");
+    let others = (0..200_000).map(|index| format!("o{index}")).collect::<Vec<_>>().join(" ");
     for command in ["MGET", "EXISTS", "DEL"] {
         connection
-            .expect(&format!("{command} {keys} {others} more"), "-ERR the request reads more than 16384 keys")
+            .expect(
+                &format!("{command} {keys} {others} more"),
+                "-ERR the request reads more than 104857 keys",
+            )
             .await;
     }
     connection.expect(&format!("EXISTS {keys} many0"), ":16385").await;
@@ -156,28 +159,32 @@ async fn check_large_values(connection: &mut Connection) {
     connection.expect(&format!("SETRANGE large2 {} x", 8 * MIB), "-ERR string exceeds maximum").await;
     let left = key_in_shard(0, SHARDS, 1);
     let right = key_in_shard(1, SHARDS, 1);
-    let reply = exec(connection, &[&format!("COPY huge1 {left}"), &format!("COPY huge2 {right}")]).await;
-    assert!(reply.starts_with("-EXECABORT") && reply.contains("9437184"), "{reply}");
-    connection.expect(&format!("EXISTS {left} {right}"), ":0").await;
+    let copies = [format!("COPY huge1 {left}"), format!("COPY huge2 {right}")];
+    let too_many = (0..7).map(|index| format!("COPY huge1 copy{index}")).chain(copies.clone());
+    let too_many: Vec<_> = too_many.collect();
+    let reply = exec(connection, &too_many.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    assert!(reply.starts_with("-EXECABORT") && reply.contains("42949672"), "{reply}");
+    connection.expect(&format!("EXISTS {left} {right} copy0"), ":0").await;
+    assert_eq!(exec(connection, &[&copies[0], &copies[1]]).await, "*2\r\n:1\r\n:1");
 }
 
 /// Units that exceed a limit, and clients that disconnect, share a queue with others.
 async fn check_that_a_batch_survives_its_members(cluster: &Cluster) {
     const SCRIPT: &str = "local n = tonumber(ARGV[1]) \
-                          if n > 0 then redis.call('setrange', 'extra1', 2^23 - 1, 'x') \
-                          redis.call('setrange', 'extra2', n - 1, 'x') end \
+                          if n > 0 then for i = 1, 5 do redis.call('setrange', 'extra' .. i, 2^23 - 1, 'x') end \
+                          redis.call('setrange', 'extra6', n - 1, 'x') end \
                           return redis.call('incr', KEYS[1])";
     let mut connections = join_all((0..18).map(|_| Connection::open(cluster, 1))).await;
     for (index, connection) in connections.iter_mut().enumerate() {
         // The first size is too large for the overlay, and the second only with the commit's comparisons.
-        let extra_bytes = ["0", "0", "2000000", "0", "0", "1048555"][index % 6];
+        let extra_bytes = ["0", "0", "2000000", "0", "0", "1006587"][index % 6];
         connection.write(&encode(&["EVAL", SCRIPT, "1", "shared", extra_bytes])).await;
     }
     let mut counts = Vec::new();
     for (index, mut connection) in connections.into_iter().enumerate().filter(|(index, _)| index % 6 != 0) {
         let reply = connection.read().await.expect("a reply");
         match index % 3 {
-            2 => assert!(reply.starts_with("-ERR") && reply.contains("9437184"), "{index}: {reply}"),
+            2 => assert!(reply.starts_with("-ERR") && reply.contains("42949672"), "{index}: {reply}"),
             _ => counts.push(integer(&reply)),
         }
     }

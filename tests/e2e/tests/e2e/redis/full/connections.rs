@@ -6,7 +6,7 @@ use flotilla_e2e::cluster::Cluster;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{sleep, timeout};
 
-use crate::redis::{Connection, encode, one_node, start};
+use crate::redis::{Connection, encode, one_node, one_small_node, start};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
@@ -36,7 +36,7 @@ async fn read_copies(connection: &mut Connection, value: &str, count: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_answers_in_order_and_closes_cleanly() {
-    let cluster = start(one_node().http()).await;
+    let cluster = start(one_small_node().http()).await;
     commands_are_counted(&cluster).await;
     half_closed_pipeline_is_answered_in_order(&cluster).await;
     malformed_input_ends_the_connection(&cluster).await;
@@ -103,8 +103,8 @@ async fn half_closed_pipeline_is_answered_in_order(cluster: &Cluster) {
 }
 
 async fn malformed_input_ends_the_connection(cluster: &Cluster) {
-    let too_large = [b"*2\r\n$4\r\nECHO\r\n$17000000\r\n".as_slice(), &vec![b'x'; 100 * KIB]].concat();
-    let too_large_error = "-ERR Protocol error: the command exceeds the limit of 16 MiB: send fewer or \
+    let too_large = [b"*2\r\n$4\r\nECHO\r\n$34000000\r\n".as_slice(), &vec![b'x'; 100 * KIB]].concat();
+    let too_large_error = "-ERR Protocol error: the command exceeds the limit of 32 MiB: send fewer or \
                            smaller arguments";
     let cases: [(&[u8], &[&str]); 4] = [
         (b"SET a 1\r\n*1\r\nx\r\nSET evil 1\r\n", &["+OK", "-ERR Protocol error: expected '$', got 'x'"]),

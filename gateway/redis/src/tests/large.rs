@@ -1,0 +1,183 @@
+//! Tests of requests that exceed the ordinary limits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_env::memory::{LIMIT_BYTES_DEFAULT, LIMIT_BYTES_MIN};
+use flotilla_gateway::TIMEOUT_DEFAULT;
+use flotilla_server::quota::NodeQuota;
+use flotilla_types::cluster_version::SECOND;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Client, batch, call, execute};
+use crate::batch::BatchOutcome;
+use crate::value::Value;
+
+/// Like BullMQ's `drain`, this reads and deletes several keys that it does not declare for each job.
+const DRAIN: &str = "for _, id in ipairs(redis.call('lrange', KEYS[1], 0, -1)) do
+        local job = '{q}' .. id
+        redis.call('hget', job, 'parent')
+        redis.call('del', job, job .. ':logs', job .. ':failed')
+    end
+    return redis.call('del', KEYS[1])";
+
+fn client() -> Client {
+    Client::of_node(LIMIT_BYTES_DEFAULT, SECOND)
+}
+
+fn eval(client: &Client, script: &str, key: &str) -> Value {
+    client.run_args(&[b"eval", script.as_bytes(), b"1", key.as_bytes()])
+}
+
+/// Returns `count` words that end with their numbers.
+fn numbered(word: &str, count: usize) -> String {
+    (0..count).map(|index| format!("{word}{index}")).collect::<Vec<_>>().join(" ")
+}
+
+fn with_jobs(client: Client, count: usize) -> Client {
+    let add = format!(
+        "for id = 1, {count} do redis.call('rpush', KEYS[1], id) redis.call('hset', '{{q}}' .. id, 'n', id) end"
+    );
+    assert_eq!(eval(&client, &add, "{q}wait"), Value::Null);
+    client.forget_pages();
+    client
+}
+
+#[test]
+fn script_drains_a_busy_queue_with_few_loads_and_one_commit() {
+    let client = with_jobs(client(), 20_000);
+    let (loads, commits) = {
+        let mut store = client.store.0.lock();
+        // Another node keeps rewriting the list while it may.
+        store.after_load = Some(|store| {
+            assert!(store.reserved.len() <= 1, "the jobs need no reservation");
+            if store.reserved.is_empty() {
+                store.rows.get_mut(&b"{q}wait"[..]).expect("the list").1 += 1;
+            }
+        });
+        (store.loads, store.commits)
+    };
+    assert_eq!(eval(&client, DRAIN, "{q}wait"), Value::Integer(1));
+    let store = client.store.0.lock();
+    assert!(store.rows.keys().all(|key| !key.starts_with(b"{q}")));
+    // Each read of a large request has 4096 keys.
+    assert!(store.loads - loads < 30, "{} loads", store.loads - loads);
+    assert_eq!(store.commits - commits, 1);
+}
+
+#[test]
+fn script_that_pops_a_long_list_loads_all_of_it_in_the_end() {
+    let client = client();
+    let fill = "for i = 1, 40000 do redis.call('rpush', KEYS[1], ('x'):rep(1000)) end";
+    assert_eq!(eval(&client, fill, "l"), Value::Null);
+    client.forget_pages();
+    let before = client.store.0.lock().loads;
+    let pop = "local n = 0 while redis.call('lpop', KEYS[1]) do n = n + 1 end return n";
+    assert_eq!(eval(&client, pop, "l"), Value::Integer(40_000));
+    let loads = client.store.0.lock().loads - before;
+    assert!(loads < 60, "{loads} loads");
+}
+
+#[test]
+fn bulk_commands_exceed_the_ordinary_limits() {
+    let client = client();
+    let keys = numbered("k", 40_000);
+    client.check(&[
+        (&format!("mset {} v", keys.replace(' ', " v ")), "OK"),
+        (&format!("exists {keys}"), "40000"),
+    ]);
+    assert_eq!(client.run(&format!("mget {keys}")), Value::Array(vec![Value::bulk("v"); 40_000]));
+    client.check(&[(&format!("watch {keys}"), "OK")]);
+    assert_eq!(client.multi(&["sadd set a"; 40_000]).len(), 40_000);
+    client.check(&[(&format!("del {keys}"), "40000")]);
+    let members = numbered(&"m".repeat(1000), 12_000);
+    client.check(&[(&format!("sadd a {members}"), "12000"), ("rename a b", "OK"), ("copy b c", "1")]);
+    client.check(&[("sunionstore d b c", "12000"), ("zunionstore z 1 d", "12000")]);
+    client.check(&[("zremrangebyrank z 0 4999", "5000"), ("zcard z", "7000")]);
+    assert_eq!(client.state.borrow().executor().working_memory().used(), 0);
+}
+
+#[test]
+fn batches_that_share_a_commit_keep_to_the_ordinary_limits() {
+    let client = client();
+    let executor = client.state.borrow().executor().clone();
+    for command in ["mset", "msetnx"] {
+        let pairs = |index| numbered(&format!("{command}{index}-"), 12_000).replace(' ', " v ");
+        let window = [1, 2, 3].map(|index| batch(&[&format!("{command} {} v", pairs(index))]));
+        assert_eq!(client.runtime.block_on(executor.execute(&window)).len(), 1, "{command}");
+    }
+    assert_eq!(client.store.0.lock().large_commands, 0);
+}
+
+#[test]
+fn large_requests_wait_for_each_other_and_others_pass_them() {
+    let client = client();
+    client.check(&[(&format!("rpush l{}", " 1".repeat(8000)), "8000")]);
+    let executor = &client.state.borrow().executor().clone();
+    let keys = numbered("k", 40_000);
+    client.runtime.block_on(async {
+        let running = executor.admit_large_request(&call()).await.expect("no other is running");
+        let large = ["del", "exists"].map(|name| execute(executor, batch(&[&format!("{name} {keys}")])));
+        let mut large = Box::pin(join_all(large));
+        assert!(timeout(Duration::from_secs(30), &mut large).await.is_err());
+        assert!(matches!(execute(executor, batch(&["lrange l 0 -1"])).await, BatchOutcome::Done(_)));
+        drop(running);
+        assert_eq!(large.await, vec![BatchOutcome::Done(vec![Value::Integer(0)]); 2]);
+    });
+}
+
+#[test]
+fn slow_large_request_renews_its_leases_and_the_next_writer_outlasts_it() {
+    let client = with_jobs(client(), 20_000);
+    client.store.0.lock().latency = Duration::from_millis(900);
+    let store = client.store.clone();
+    let renewals = client.runtime.spawn(async move {
+        let mut renewals = 0;
+        while store.0.lock().rows.contains_key(&b"{q}wait"[..]) {
+            renewals += usize::from(store.0.lock().reserved.remove(&b"{q}wait"[..]));
+            sleep(Duration::from_millis(100)).await;
+        }
+        renewals
+    });
+    let executor = client.state.borrow().executor().clone();
+    let writer = client.runtime.spawn(async move {
+        sleep(Duration::from_millis(10)).await;
+        let started = Instant::now();
+        (execute(&executor, batch(&["lpushx {q}wait 0"])).await, started.elapsed())
+    });
+    assert_eq!(eval(&client, DRAIN, "{q}wait"), Value::Integer(1));
+    let (outcome, waited) = client.runtime.block_on(writer).expect("no panic");
+    assert_eq!(outcome, BatchOutcome::Done(vec![Value::Integer(0)]));
+    assert!(waited > TIMEOUT_DEFAULT, "{waited:?}");
+    assert!(client.runtime.block_on(renewals).expect("no panic") > 2);
+}
+
+#[test]
+fn request_beyond_the_limits_of_its_node_fails_whole_and_is_reported() {
+    let client = Client::of_node(LIMIT_BYTES_MIN, SECOND);
+    assert_eq!(eval(&client, "return #('a'):rep(2^23)", "k"), Value::Integer(1 << 23));
+    let memory = client.text("eval return(('a'):rep(2^25)) 0");
+    assert!(memory.contains("20 MiB for its memory"), "{memory}");
+
+    let node = Arc::new(NodeQuota::default());
+    let executor = client.state.borrow().executor().clone();
+    for command in [format!("msetnx {} v", numbered("k", 30_000).replace(' ', " v ")), "set k v".to_owned()] {
+        let mut batch = Arc::into_inner(batch(&[&command])).unwrap();
+        batch.call.quota = node.connect();
+        client.runtime.block_on(execute(&executor, Arc::new(batch)));
+    }
+    assert_eq!(client.store.0.lock().rows.keys().collect::<Vec<_>>(), [&Bytes::from("k")]);
+    let [report] = &node.oversized_requests()[..] else { panic!("{:?}", node.oversized_requests()) };
+    assert_eq!((report.command.as_str(), report.count), ("msetnx", 1));
+    assert!(report.error.contains("more than 26214 keys"), "{report:?}");
+}
+
+#[test]
+fn subscriptions_of_a_connection_follow_from_the_memory_of_its_node() {
+    let subscribe = format!("subscribe {}", numbered(&"c".repeat(47), 200_000));
+    assert!(matches!(client().run(&subscribe), Value::Replies(replies) if replies.len() == 200_000));
+    let refused = Client::of_node(LIMIT_BYTES_MIN, SECOND).text(&subscribe);
+    assert!(refused.starts_with("ERR the subscriptions of this connection"), "{refused:.200}");
+}
