@@ -1,6 +1,7 @@
-// The load generator of the part `collections` of bench.sh. It prints a table of operations per second.
+// The load generator of the parts `collections` and `queues` of bench.sh.
 //
-//   node bench-collections.js SECONDS ROUNDS LARGE NAME=PORT[,PORT...]...
+//   node bench-collections.js SECONDS ROUNDS LARGE NAME=PORT[,PORT...]...     prints a table of operations per second
+//   node bench-collections.js SECONDS ROUNDS WORKLOAD NAME=PORT[,PORT...]...  prints each round of one of QUEUES
 //
 // LARGE is the number of elements of the large collections. The clients of a system are spread over its ports. If
 // its name contains WAITAOF, they send that after each write, which redis-benchmark cannot do.
@@ -21,9 +22,13 @@ const VALUE = "v".repeat(16);
 const PRODUCERS = 16;
 const BACKLOG_MAX = 256;
 const WARM_UP_SECONDS_MAX = 20;
+const HOT_LIST_CLIENTS = 63;
+const BLOCKED_WORKERS = 300;
+const JOBS_PER_SECOND = 140;
 
 const random = (bound) => Math.floor(Math.random() * bound);
 const times = (count, make) => Array.from({ length: count }, (_, index) => make(index));
+const median = (numbers) => numbers.sort((a, b) => a - b)[numbers.length >> 1];
 const port = (system, index) => system.ports[index % system.ports.length];
 const encode = (words) => `*${words.length}\r\n${words.map((word) => `$${word.length}\r\n${word}\r\n`).join("")}`;
 
@@ -35,7 +40,7 @@ function connect(system, index) {
   socket.on("data", (data) => {
     reply += data;
     if (/^\$?-/m.test(reply)) throw new Error(`${system.name} answered ${reply}`);
-    const lines = (reply[0] === "$" ? 2 : 1) + (system.waits ? 3 : 0);
+    const lines = ({ $: 2, "*": 5 }[reply[0]] ?? 1) + (system.waits ? 3 : 0);
     if (reply.split("\r\n").length > lines) finish(reply);
   });
   socket.on("end", () => socket.destroy(new Error(`${system.name} closed the connection`)));
@@ -125,6 +130,50 @@ async function bullmq(system, name) {
   return rate;
 }
 
+// Returns the rate of pushes and pops on one list. Each client pushes first, so that no pop finds it empty.
+function hotList(system, key) {
+  return measure(system, HOT_LIST_CLIENTS, (n) => (n % 2 ? `RPOP ${key}` : `LPUSH ${key} ${VALUE}`));
+}
+
+// Returns the median time in milliseconds from a push until a blocked worker has the job. The producers do not
+// wait for their replies, and the first second does not count.
+async function jobDelay(system, key) {
+  const workers = times(BLOCKED_WORKERS, (index) => connect(system, index));
+  const producers = times(HOT_LIST_CLIENTS, (index) => connect(system, index));
+  const delays = [];
+  workers.forEach(async (worker) => {
+    for (;;) {
+      const pushed = (await worker.call(`BRPOP ${key} 0`)).split("\r\n")[4];
+      delays.push(performance.now() - pushed);
+    }
+  });
+  await sleep(2000);
+  const jobs = (1 + SECONDS) * JOBS_PER_SECOND;
+  const started = performance.now();
+  for (let job = 0; job < jobs; job++) {
+    await sleep(Math.max(0, started + (job * 1000) / JOBS_PER_SECOND - performance.now()));
+    producers[job % producers.length].call(`LPUSH ${key} ${performance.now()}`);
+  }
+  while (delays.length < jobs) await sleep(100);
+  [...workers, ...producers].forEach((client) => client.close());
+  return median(delays.slice(JOBS_PER_SECOND));
+}
+
+// bench.sh puts the hashtag's shard on a known leader.
+const QUEUES = {
+  list: (system) => hotList(system, `{queue}${Date.now()}`),
+  delay: (system) => jobDelay(system, `{queue}${Date.now()}`),
+  bullmq: (system) => bullmq(system, `jobs${Date.now()}`),
+};
+
+async function printRounds(run) {
+  for (let round = 0; round < ROUNDS; round++) {
+    const results = [];
+    for (const system of SYSTEMS) results.push(await run(system));
+    console.log(results.join(" "));
+  }
+}
+
 function workloads() {
   const all = {
     SET: (system) => measure(system, CLIENTS, () => `SET key:${random(10000)} ${VALUE}`),
@@ -152,7 +201,7 @@ function workloads() {
   return Object.entries(all);
 }
 
-async function main() {
+async function printTable() {
   for (const system of SYSTEMS) {
     for (const size of [SMALL, LARGE]) await fill(system, size);
   }
@@ -164,12 +213,13 @@ async function main() {
       console.error(`${title}: ${rates[title].map((runs) => Math.round(runs[round])).join(" ")}`);
     }
   }
-  const median = (runs) => Math.round(runs.sort((a, b) => a - b)[runs.length >> 1]).toLocaleString("en");
-  const cell = (runs) => (runs.includes(null) ? "" : runs.some(isNaN) ? "failed" : median(runs));
+  const rate = (runs) => Math.round(median(runs)).toLocaleString("en");
+  const cell = (runs) => (runs.includes(null) ? "" : runs.some(isNaN) ? "failed" : rate(runs));
   console.log(`| workload | ${SYSTEMS.map((it) => it.name).join(" | ")} |\n|---|${"---:|".repeat(SYSTEMS.length)}`);
   for (const [title, cells] of Object.entries(rates)) {
     console.log(`| ${title} | ${cells.map(cell).join(" | ")} |`);
   }
 }
 
-main();
+if (isNaN(LARGE)) printRounds(QUEUES[process.argv[4]]);
+else printTable();

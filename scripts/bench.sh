@@ -18,6 +18,7 @@
 #   moves        shard moves in a cluster of nine groups
 #   locks        hand-overs and the longest wait of eight contenders for one lock, beside etcd
 #   redis        the Redis protocol: SET with and without pipelines, and a script beside four INCR loops
+#   queues       a hot list, blocked workers and BullMQ through all nodes, beside one node and a replicated Valkey
 #   collections  lists, hashes, sorted sets and BullMQ, beside a replicated Valkey and Kvrocks
 #   k6           puts and gets through plain gRPC beside etcd, with Grafana's k6 as the load generator
 #   backup       the cost of continuous backup, and the write pauses of a backup and a cutover; needs jq and curl
@@ -64,8 +65,8 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/dist/flotilla}
-readonly ALL_PARTS="comparison groups ycsb large transactions gateway distance moves locks redis k6 backup \
-collections scaling balancing"
+readonly ALL_PARTS="comparison groups ycsb large transactions gateway distance moves locks redis queues k6 \
+backup collections scaling balancing"
 readonly PARTS=${BENCH_PARTS:-${ALL_PARTS% collections *}} PEERS=${BENCH_PEERS-etcd redis}
 readonly RESULTS=${BENCH_RESULTS:-wiki/performance} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
 readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=400
@@ -324,7 +325,8 @@ start_distant_cluster() {
     for node in 1 2 3; do
         "$FLOTILLA" node --node "$node" --cluster "$(printf %032x $$)" --dir "$dir/node-$node" \
             --listen "127.0.0.1:$((BASE + node))" --peer-advertise "127.0.0.1:$((proxies + node))" \
-            --controllers "$controllers" >"$dir/flotilla-$node.log" 2>&1 &
+            --redis "127.0.0.1:$((BASE + 200 + node))" --controllers "$controllers" \
+            >"$dir/flotilla-$node.log" 2>&1 &
         pids+=($!)
     done
     FLOTILLA_ENDPOINTS=$(endpoints 0 3)
@@ -363,10 +365,10 @@ run_locks() {
     done
 }
 
-# print_ratio TITLE: reads two rates for each round, and prints those of the round with the median ratio.
+# print_ratio TITLE [FORMAT]: reads two rates for each round, and prints those of the round with the median ratio.
 print_ratio() {
-    awk '{ print $1 / $2, $1, $2 }' | sort -g | awk -v title="$1" '
-        { rounds[NR] = sprintf("%.0f/s and %.0f/s, ratio %.2f", $2, $3, $1) }
+    awk '{ print $1 / $2, $1, $2 }' | sort -g | awk -v title="$1" -v format="${2:-%.0f/s}" '
+        { rounds[NR] = sprintf(format " and " format ", ratio %.2f", $2, $3, $1) }
         END { if (NR) print title ": " rounds[int((NR + 1) / 2)] }'
 }
 
@@ -581,20 +583,55 @@ limit_cpu() {
     echo "$1" >"$cgroup/cgroup.procs"
 }
 
-run_collections() {
-    local valkey cli kvrocks node replica port=$((BASE + 201)) kvrocks_port=$((REDIS_PORT + 3))
+start_redis_with_replicas() {
+    local valkey replica
     valkey=$(scripts/tool.sh redis-server)
-    cli=$(scripts/tool.sh redis-cli)
-    kvrocks=$(scripts/tool.sh kvrocks)
-    node=$(scripts/tool.sh node)
-    start_cluster 0
     start_redis
-    mkdir "$dir"/{redis-1,redis-2,kvrocks}
+    mkdir "$dir"/redis-{1,2}
     for replica in 1 2; do
         "$valkey" --bind 127.0.0.1 --port $((REDIS_PORT + replica)) --dir "$dir/redis-$replica" --save "" \
             --appendonly yes --appendfsync always --replicaof 127.0.0.1 "$REDIS_PORT" >"$dir/redis-$replica.log" &
         pids+=($!)
     done
+}
+
+# compare_queues WORKLOAD PORT TITLE [FORMAT]: compares clients on all nodes of cluster 0 with clients on PORT.
+compare_queues() {
+    "$(scripts/tool.sh node)" scripts/bench-collections.js "$RUN_SECONDS" "$ROUNDS" "$1" \
+        "Flotilla=$(seq -s , $((BASE + 201)) $((BASE + 203)))" "port $2=$2" | print_ratio "${@:3}"
+}
+
+# Makes node 1 the leader of the keys with the hashtag {queue}, which are in shard 50 of 64.
+lead_queue_on_node_1() {
+    retry flotilla "$FLOTILLA" ctl move 50 1 --wait
+    retry flotilla "$FLOTILLA" ctl transfer-leader 1 1
+    retry flotilla "$FLOTILLA" ctl transfer-leader 2 2
+}
+
+run_queues() {
+    local leader=$((BASE + 201)) title="a list with 63 clients, through three nodes and through its leader"
+    start_cluster 0
+    start_redis_with_replicas
+    lead_queue_on_node_1
+    compare_queues list "$leader" "$title"
+    compare_queues delay "$leader" "median delay of 140 jobs/s for 300 blocked workers, on three nodes and on one" \
+        "%.1f ms"
+    compare_queues bullmq "$REDIS_PORT" "BullMQ through all nodes, and on Valkey with two replicas"
+    stop_servers
+    start_proxies 20ms
+    start_distant_cluster
+    lead_queue_on_node_1
+    compare_queues list "$leader" "$title, with 20 ms between the nodes"
+}
+
+run_collections() {
+    local cli kvrocks node port=$((BASE + 201)) kvrocks_port=$((REDIS_PORT + 3))
+    cli=$(scripts/tool.sh redis-cli)
+    kvrocks=$(scripts/tool.sh kvrocks)
+    node=$(scripts/tool.sh node)
+    start_cluster 0
+    start_redis_with_replicas
+    mkdir "$dir/kvrocks"
     "$kvrocks" --bind 127.0.0.1 --port "$kvrocks_port" --dir "$dir/kvrocks" --rocksdb.write_options.sync yes \
         >"$dir/kvrocks.log" 2>&1 &
     pids+=($!)

@@ -11,7 +11,8 @@
 set -euo pipefail
 
 readonly DEBIAN_PACKAGES=(ca-certificates chromium curl datefudge dpkg-dev e2fsprogs eatmydata iproute2 iptables
-    mmdebstrap mount openssl procps python3-venv ruby-sidekiq strace wamerican)
+    mmdebstrap mount openssl php-cli php-illuminate-queue php-illuminate-redis php-redis procps python3-venv
+    ruby-sidekiq strace wamerican)
 
 # The libraries that the tests import, followed by their dependencies.
 readonly PYTHON_PACKAGES="django==5.2.20 grpcio==1.86.1 limits==5.8.0 playwright==1.66.1 pyyaml==6.0.5 redis==8.2.1

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::blocking::Block;
 use super::command::{Request, Script};
-use super::overlay::{Overlay, Stop};
+use super::overlay::{Lookups, Overlay, Stop};
 use super::pubsub::Published;
 use super::value::Value;
 
@@ -71,6 +71,8 @@ pub(super) struct Effects {
     /// What a blocking command that has found nothing waits for.
     pub blocked: Option<Block>,
     pub published: Published,
+    /// `None` if no command has run on an overlay.
+    pub lookups: Option<Lookups>,
 }
 
 /// Returns the keys that the `chosen` actions of `batches` declare, as the store names them.

@@ -35,6 +35,7 @@ const TABLES: &[&[Command]] = &[
     super::server::info::COMMANDS,
     super::server::keyspace::COMMANDS,
     super::server::scan::COMMANDS,
+    super::server::sentinel::COMMANDS,
     super::sets::COMMANDS,
     super::streams::COMMANDS,
     super::sort::COMMANDS,
@@ -321,6 +322,20 @@ impl Request {
     /// Returns the declared keys, with repetitions. An invalid number of keys counts as 0.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         self.key_indexes().filter_map(|index| self.args.get(index))
+    }
+
+    /// Returns whether the command is a form of `GET`, which replies with the value that a string had.
+    pub(super) fn is_get(&self) -> bool {
+        match self.command.name {
+            "set" => self.permissions(0).contains(&Permission::Read),
+            name => matches!(name, "get" | "getdel" | "getex" | "getset"),
+        }
+    }
+
+    /// Returns the keys that Redis looks up for reading: those that a command only reads, or gets.
+    pub(super) fn read_keys(&self) -> impl Iterator<Item = &Bytes> {
+        let is_read = |index| self.is_get() || matches!(self.permissions(index), [Permission::Read]);
+        self.keys().enumerate().filter(move |(index, _)| is_read(*index)).map(|(_, key)| key)
     }
 
     fn key_indexes(&self) -> impl Iterator<Item = usize> + use<> {

@@ -22,7 +22,7 @@
 //!
 //! The connection answers every command that it has started, up to the first whose outcome is unknown. Only
 //! `CLIENT KILL`, eviction and the end of a shutdown's drain close it at once. A blocked command gets no
-//! reply if its client stops sending, the node shuts down, or a cutover fences the cluster.
+//! reply if its client stops sending, the node shuts down or stays isolated, or a cutover fences the cluster.
 //!
 //! It also closes after a transient error. Further commands may be in transit, and it could not tell which of
 //! them were sent before the client saw the error, and so must not run.
@@ -44,6 +44,7 @@ use flotilla_server::quota::{ClientQuota, MemoryPermit, NodeQuota};
 use flotilla_server::redis_listener::{self, RedisListener};
 use flotilla_types::mutants::{self, Mutant};
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream, ReadBuf};
 use tokio::time::{Sleep, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -62,7 +63,7 @@ use super::parser::{Parser, ProtocolError, Sender, request_bytes};
 use super::pipeline::{Completion, Pipeline};
 use super::preview::{self, Preview};
 use super::pubsub::{Subscriber, Subscriptions};
-use super::server::{NodeInfo, Server};
+use super::server::{NodeInfo, Server, sentinel};
 use super::value::{Protocol, Value};
 
 /// The most that one read takes from the socket, and one pass from the input.
@@ -139,9 +140,15 @@ impl RedisServer {
         quota: Arc<NodeQuota>,
         stop: CancellationToken,
     ) {
-        // Polling a token takes its lock, so each connection gets its own.
-        let serve = |socket| self.clone().serve_accepted(socket, stop.child_token());
-        listener.serve(tls, quota, &stop, serve).await;
+        // Polling a token takes its lock, so each connection gets its own child of this one.
+        let connections = Mutex::new(stop.child_token());
+        let serve = |socket| self.clone().serve_accepted(socket, connections.lock().child_token());
+        let close = || std::mem::replace(&mut *connections.lock(), stop.child_token()).cancel();
+        let local = listener.address().to_string();
+        tokio::select! {
+            () = listener.serve(tls, quota, &stop, serve) => {}
+            () = Box::pin(sentinel::monitor(&self.server, &local, close)) => {}
+        }
     }
 
     /// Serves one connection that has no address and no certificate, such as one of the simulator.

@@ -161,6 +161,7 @@ impl ConnectionState {
         self.select(0);
         self.set_protocol(Protocol::default());
         self.record.details.lock().name.clear();
+        self.record.details.lock().is_read_only = false;
         self.log_in_implicitly();
     }
 

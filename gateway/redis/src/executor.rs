@@ -32,7 +32,7 @@ use super::blocking::Blocking;
 use super::group_commit::{Form, Queues};
 use super::limits::{self, LARGE_TIME_MAX, Limits};
 use super::optimistic::Execution;
-use super::overlay::Overlay;
+use super::overlay::{Lookups, Overlay};
 use super::page_cache::PageCache;
 use super::parser::request_bytes;
 use super::pubsub::Outbox;
@@ -69,6 +69,7 @@ struct Inner {
     large_requests: Resource,
     large_request_at: Mutex<Option<Instant>>,
     large_reply_at: Mutex<Option<Instant>>,
+    lookups: Mutex<Lookups>,
 }
 
 impl Executor {
@@ -83,6 +84,7 @@ impl Executor {
             large_requests: Resource::new(1),
             large_request_at: Mutex::default(),
             large_reply_at: Mutex::default(),
+            lookups: Mutex::default(),
         }))
     }
 
@@ -96,6 +98,11 @@ impl Executor {
 
     pub fn blocking(&self) -> &Blocking {
         &self.0.blocking
+    }
+
+    /// Returns the counts of the batches that this node has executed.
+    pub fn lookups(&self) -> &Mutex<Lookups> {
+        &self.0.lookups
     }
 
     pub fn queues(&self) -> &Queues {
@@ -166,6 +173,7 @@ impl Executor {
         for (batch, outcome) in window.iter().zip(&mut outcomes) {
             limits::report(batch, outcome);
             if let BatchOutcome::Done(replies) = outcome {
+                self.0.lookups.lock().add_batch(batch, replies);
                 if is_mixed && replies.iter().any(|reply| batch::reply_bytes(reply) >= LARGE_REPLY_BYTES) {
                     *self.0.large_reply_at.lock() = Some(Instant::now());
                 }

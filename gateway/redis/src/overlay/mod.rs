@@ -19,6 +19,7 @@ mod collection;
 mod consumption;
 mod hints;
 mod listing;
+mod lookups;
 mod pages;
 #[cfg(test)]
 mod tests;
@@ -45,6 +46,7 @@ use self::consumption::Consumption;
 use self::hints::Guesses;
 pub(super) use self::hints::Hint;
 pub(super) use self::listing::Listing;
+pub(super) use self::lookups::Lookups;
 use self::pages::PageSet;
 use super::batch::Effects;
 use super::blocking::Served;
@@ -312,7 +314,12 @@ impl Overlay {
         self.meter.begin_command();
         let missing_pages = self.pages.missing_count();
         let checked = self.authenticated_caller().and_then(|caller| request.check(caller, self.database));
-        match checked.map_err(Stop::Reply).and_then(|()| handler(self, &request.args)) {
+        let lookups = self.lookups_of(request);
+        let result = checked.map_err(Stop::Reply).and_then(|()| handler(self, &request.args));
+        if result.is_ok() {
+            self.effects.lookups.get_or_insert_default().add(lookups);
+        }
+        match result {
             Ok(reply) | Err(Stop::Reply(reply)) => self.delete_emptied().map(|()| reply),
             // The run will be repeated. It goes on with a guessed reply for as long as that finds more pages.
             Err(Stop::Missing) if self.may_guess && self.pages.missing_count() > missing_pages => {

@@ -32,6 +32,7 @@ use crate::command::{self, Command, Flags, Handler, Request};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
 use crate::overlay::{Overlay, Stop};
+use crate::server::sentinel::SWITCH_CHANNEL;
 use crate::value::{Protocol, Value};
 
 /// The memory that a queued message takes besides its channel and its payload.
@@ -96,6 +97,10 @@ const fn control(
 /// Returns the error reply if not.
 pub(crate) fn check(Request { command, args }: &Request, caller: &Caller) -> Result<(), Value> {
     let (names, permission) = match command.name {
+        "publish" if args[1] == SWITCH_CHANNEL => {
+            let message = format!("ERR only a sentinel publishes to {SWITCH_CHANNEL}: use another channel");
+            return Err(Value::error(message));
+        }
         "publish" | "spublish" => {
             command::check_value_length(args[2].len())?;
             (&args[1..2], Some(Permission::Write))
@@ -109,6 +114,7 @@ pub(crate) fn check(Request { command, args }: &Request, caller: &Caller) -> Res
             "ERR the name is {} bytes: channels and patterns may have up to {KEY_BYTES_MAX} bytes",
             name.len()
         ))),
+        Some(Permission::Read) if command.name == "subscribe" && name == SWITCH_CHANNEL => Ok(()),
         Some(permission) => caller.check_key(permission, name).map_err(error::reply),
         None => Ok(()),
     })

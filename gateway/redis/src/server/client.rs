@@ -86,6 +86,8 @@ pub(crate) struct Details {
     pub user: String,
     pub protocol: Protocol,
     pub database: u8,
+    /// Whether it has sent `READONLY`, as a cluster client does to a replica.
+    pub is_read_only: bool,
     library_name: String,
     library_version: String,
 }
@@ -249,6 +251,7 @@ pub(crate) fn serve(server: &Server, request: &ClientsRequest) -> ClientsRespons
             ClientAction::UnblockWithError => server.blocking.unblock(record.id, Value::error(UNBLOCKED)),
         };
         if has_applied {
+            let flags = if flags == "N" && record.details.lock().is_read_only { "r" } else { flags };
             let flags = if server.blocking.is_blocked(record.id) { "b" } else { flags };
             response.ids.push(record.id);
             response.lines.extend([record.describe().as_str(), " flags=", flags, "\n"]);
@@ -342,7 +345,20 @@ async fn list(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Valu
     if !state.caller().is_admin() {
         filter.users = vec![state.caller().name().to_owned().into()];
     }
-    Ok(Value::text(find(state, &filter).await?.into_values().map(|found| found.lines).collect::<String>()))
+    let found = find(state, &filter).await?;
+    Ok(Value::text(without_duplicates(found.values().flat_map(|it| it.lines.split_inclusive('\n')))))
+}
+
+/// Joins `lines`, except those of idle connections to replicas that have the name of another connection.
+///
+/// A cluster client gives its name to its connection to each node. A node of Redis Cluster lists only one of
+/// them, and BullMQ counts its workers by that.
+fn without_duplicates<'a>(lines: impl Iterator<Item = &'a str> + Clone) -> String {
+    let is_to_replica = |line: &str| line.ends_with(" flags=r\n");
+    let name =
+        |line: &'a str| line.split(' ').find_map(|it| it.strip_prefix("name=")).filter(|it| !it.is_empty());
+    let names: BTreeSet<&str> = lines.clone().filter(|line| !is_to_replica(line)).filter_map(name).collect();
+    lines.filter(|line| !is_to_replica(line) || name(line).is_none_or(|name| !names.contains(name))).collect()
 }
 
 async fn unblock(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, OutcomeUnknown> {

@@ -27,7 +27,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::info::field_lines;
-use super::{map, number};
+use super::{is, map, number};
 use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
@@ -43,8 +43,8 @@ const LAST_SLOT: u32 = SLOTS - 1;
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("cluster", -2, Handler::Subcommands(SUBCOMMANDS)),
     // These permit and forbid reads from replicas. Reads are linearizable either way.
-    Command::new("readonly", 1, Handler::Data(|_, _| Ok(Value::OK))).flags(Flags::FAST),
-    Command::new("readwrite", 1, Handler::Data(|_, _| Ok(Value::OK))).flags(Flags::FAST),
+    Command::new("readonly", 1, Handler::Stateful(set_read_only)).flags(Flags::FAST),
+    Command::new("readwrite", 1, Handler::Stateful(set_read_only)).flags(Flags::FAST),
 ];
 
 // A transaction holds all of its replies at once, and a layout grows with the cluster.
@@ -61,14 +61,14 @@ const SUBCOMMANDS: &[Command] = &[
 ];
 
 /// The groups that each responding node leads, by node id.
-type LedGroups = BTreeMap<u64, Vec<u64>>;
+pub(super) type LedGroups = BTreeMap<u64, Vec<u64>>;
 
 /// The latest [`LedGroups`], and when they arrived.
 #[derive(Default)]
 pub(super) struct LeaderCache(Mutex<Option<(Instant, Arc<LedGroups>)>>);
 
 impl LeaderCache {
-    async fn get(&self, gateway: &Gateway) -> Result<Arc<LedGroups>, Error> {
+    pub async fn get(&self, gateway: &Gateway) -> Result<Arc<LedGroups>, Error> {
         let asked = Instant::now();
         let _in_flight = gateway.begin(asked + NODE_TIMEOUT).await?;
         // The lock is held while the nodes are asked, so that concurrent commands share the answers.
@@ -83,28 +83,36 @@ impl LeaderCache {
 }
 
 /// The nodes that serve the Redis protocol, as one client should see them.
-struct Layout {
+pub(super) struct Layout {
     /// The config number.
     epoch: u64,
     /// The primary, and then the replicas. This node is always among them.
-    nodes: Vec<Node>,
+    pub nodes: Vec<Node>,
     /// The number of slots that have a group.
     assigned_slots: u32,
     /// The number of slots whose group has no known leader.
     leaderless_slots: u32,
     /// Whether the node has such slots, and reaches neither most nodes nor the controller's leader.
-    is_isolated: bool,
+    pub is_isolated: bool,
 }
 
-struct Node {
-    id: String,
-    host: String,
-    port: u16,
-    is_own: bool,
+pub(super) struct Node {
+    pub id: String,
+    pub host: String,
+    pub port: u16,
+    pub is_own: bool,
     /// Whether it responds, or if this node is isolated, whether it is on the other side.
-    is_usable: bool,
+    pub is_usable: bool,
     /// Whether it leads a group with shards, which shows that it reaches other nodes.
     is_leader: bool,
+    is_drained: bool,
+}
+
+impl Node {
+    /// Returns the node's weight in the rendezvous hashing of `key`.
+    fn weight(&self, key: &[u8]) -> [u8; 20] {
+        sha1_smol::Sha1::from([self.id.as_bytes(), b" ", key].concat()).digest().bytes()
+    }
 }
 
 fn describe(
@@ -113,19 +121,22 @@ fn describe(
 ) -> BoxFuture<'_, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
         let server = state.server();
-        let led = match server.leaders.get(server.gateway()).await {
-            Ok(led) => led,
-            Err(failure) => return Ok(error::reply(failure)),
-        };
-        let local = state.record().local.map(|address| address.to_string()).unwrap_or_default();
-        let client = state.call().quota.address().map(|address| address.ip().to_canonical());
-        Ok(reply(&Layout::new(&server.gateway().topology(), &led, server.info.node.get(), &local, client)))
+        let led = server.leaders.get(server.gateway()).await;
+        Ok(led.map_or_else(error::reply, |led| reply(&Layout::of_connection(state, &led))))
     })
 }
 
 impl Layout {
+    /// Returns what this node tells the client of a connection.
+    pub fn of_connection(state: &ConnectionState, led: &LedGroups) -> Self {
+        let server = state.server();
+        let local = state.record().local.map(|address| address.to_string()).unwrap_or_default();
+        let client = state.call().quota.address().map(|address| address.ip().to_canonical());
+        Self::new(&server.gateway().topology(), led, server.info.node.get(), &local, client)
+    }
+
     /// Returns what the node `own` tells `client`. `local` is its address until the registry has one.
-    fn new(view: &TopologyView, led: &LedGroups, own: u64, local: &str, client: Option<IpAddr>) -> Self {
+    pub fn new(view: &TopologyView, led: &LedGroups, own: u64, local: &str, client: Option<IpAddr>) -> Self {
         let led_groups: BTreeSet<u64> = led.values().flatten().copied().collect();
         let owners: BTreeSet<u64> = view.config.shards.iter().copied().collect();
         let is_silent = |node: u64| node != own && !led.contains_key(&node);
@@ -147,13 +158,13 @@ impl Layout {
                 is_own: node == own,
                 is_usable: is_silent(node) == is_isolated,
                 is_leader: led.get(&node).is_some_and(|gids| gids.iter().any(|gid| owners.contains(gid))),
+                is_drained: view.registry.node(node).is_some_and(|record| record.drained),
             }
         };
         let mut nodes: Vec<Node> = addresses.into_iter().map(node).collect();
         let client = client.map(|address| address.to_string()).unwrap_or_default();
         nodes.sort_by_cached_key(|node| {
-            let weight = sha1_smol::Sha1::from(format!("{} {client}", node.id)).digest().bytes();
-            Reverse((node.is_usable, node.is_leader, weight))
+            Reverse((node.is_usable, node.is_leader, node.weight(client.as_bytes())))
         });
 
         let shards = view.registry.shards;
@@ -165,6 +176,12 @@ impl Layout {
             leaderless_slots += if led_groups.contains(gid) { 0 } else { slots };
         }
         Self { epoch: view.config.num, nodes, assigned_slots, leaderless_slots, is_isolated }
+    }
+
+    /// Returns the primary for the Sentinel clients of `service`.
+    pub fn primary_of(&self, service: &[u8]) -> &Node {
+        let rank = |node: &&Node| (node.is_usable, !node.is_drained, node.weight(service));
+        self.nodes.iter().max_by_key(rank).expect("this node is among them")
     }
 
     fn slots(&self) -> Value {
@@ -241,6 +258,11 @@ fn node_id(view: &TopologyView, node: u64) -> String {
 fn own_id(state: &mut ConnectionState, _: &[Bytes]) -> Value {
     let server = state.server();
     Value::bulk(node_id(&server.gateway().topology(), server.info.node.get()))
+}
+
+fn set_read_only(state: &mut ConnectionState, args: &[Bytes]) -> Value {
+    state.record().details.lock().is_read_only = is(&args[0], "readonly");
+    Value::OK
 }
 
 fn key_slot(_: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {

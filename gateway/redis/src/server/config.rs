@@ -19,6 +19,7 @@ use super::{Server, answer, audited, is, quote};
 use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
+use crate::overlay::Lookups;
 use crate::parser::parse_integer;
 use crate::value::Value;
 
@@ -139,5 +140,6 @@ fn set_all(server: &Server, pairs: &[Bytes]) -> Result<Value, Value> {
 fn reset_statistics(state: &mut ConnectionState, _: &[Bytes]) -> Value {
     state.server().clients.reset_accepted_count();
     state.server().metrics.reset_statistics();
+    *state.executor().lookups().lock() = Lookups::default();
     Value::OK
 }

@@ -1,6 +1,8 @@
 //! The commands that report on the node and on the durability of writes: `INFO`, `WAIT` and the like.
 
+use std::env::consts::{ARCH, OS};
 use std::fmt::{Display, Write};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -115,12 +117,15 @@ fn error_lines(server: &Server) -> String {
 
 /// Returns the fields about the memory of the process, if the operating system reports it.
 fn memory_fields() -> Vec<(&'static str, String)> {
+    static TOTAL: LazyLock<Option<u64>> =
+        LazyLock::new(|| platform::memory_limit().map(|it| it.bytes as u64));
     let Some(resident) = Process::current().resident_bytes() else { return Vec::new() };
     let mut fields = Vec::new();
     for (name, human_name, bytes) in [
         ("used_memory", "used_memory_human", platform::anonymous_bytes()),
         ("used_memory_rss", "used_memory_rss_human", Some(resident)),
         ("used_memory_peak", "used_memory_peak_human", platform::peak_resident_bytes()),
+        ("total_system_memory", "total_system_memory_human", *TOTAL),
     ] {
         let Some(bytes) = bytes else { continue };
         let (unit, unit_bytes) = if bytes < 1 << 30 { ('M', 1 << 20) } else { ('G', 1 << 30) };
@@ -167,6 +172,7 @@ fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static s
         ("flotilla_node", server.info.node.to_string()),
         // A library that reads `cluster` here refuses commands on several slots without sending them.
         fixed("redis_mode", "standalone"),
+        ("os", format!("{OS} {ARCH}")),
         ("arch_bits", usize::BITS.to_string()),
         ("tcp_port", state.record().local.map_or(0, |address| address.port()).to_string()),
         ("uptime_in_seconds", uptime.to_string()),
@@ -193,11 +199,14 @@ fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static s
     ];
     let calls: u64 = server.metrics.command_statistics().map(|(_, command)| command.calls).sum();
     let [channels, patterns, shard_channels] = server.executor.outbox().subscriptions().topic_counts();
+    let lookups = *server.executor.lookups().lock();
     let statistics = vec![
         ("total_connections_received", server.clients.accepted_count().to_string()),
         ("total_commands_processed", calls.to_string()),
         ("total_error_replies", server.metrics.error_counts().values().sum::<u64>().to_string()),
         fixed("evicted_keys", "0"),
+        ("keyspace_hits", lookups.hits.to_string()),
+        ("keyspace_misses", lookups.misses.to_string()),
         ("pubsub_channels", channels.to_string()),
         ("pubsub_patterns", patterns.to_string()),
         ("pubsubshard_channels", shard_channels.to_string()),

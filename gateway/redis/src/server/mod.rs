@@ -12,6 +12,7 @@ pub(super) mod handshake;
 pub(super) mod info;
 pub(super) mod keyspace;
 pub(super) mod scan;
+pub(super) mod sentinel;
 
 use std::sync::Arc;
 
@@ -63,6 +64,7 @@ pub(super) struct Server {
     settings: config::Settings,
     cursors: scan::Cursors,
     leaders: cluster::LeaderCache,
+    sentinel: sentinel::Sentinel,
 }
 
 impl Server {
@@ -81,6 +83,7 @@ impl Server {
             settings: config::Settings::default(),
             cursors: scan::Cursors::default(),
             leaders: cluster::LeaderCache::default(),
+            sentinel: sentinel::Sentinel::default(),
         })
     }
 

@@ -8,6 +8,7 @@ mod hashes_sets_lists;
 mod large;
 mod paging;
 mod pubsub;
+mod sentinel;
 mod sorted_sets;
 mod speculation;
 mod store;

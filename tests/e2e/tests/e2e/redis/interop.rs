@@ -18,15 +18,10 @@ use flotilla_types::{GroupId, ShardId, shard_of_key};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
-use super::{Connection, SHARDS, address, encode, one_node, start};
+use super::{Connection, SHARDS, address, encode, file, one_node, start};
 
 /// Some clients retry for ever.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// Returns the path of a file, given relative to this one.
-fn file(name: &str) -> String {
-    format!("{}/tests/e2e/redis/{name}", env!("CARGO_MANIFEST_DIR"))
-}
 
 /// Runs a program, which must succeed.
 async fn run(program: &Path, arguments: &[&str], stdin: Stdio) -> CommandOutput {

@@ -12,14 +12,20 @@ mod full {
     mod server;
 }
 
+use std::path::Path;
+use std::process::Stdio;
 use std::sync::Arc;
 
+use flotilla_e2e::cluster::binary::command_with_pdeathsig;
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, ClusterBuilder};
 use flotilla_e2e::resp::encode;
 use flotilla_env::tls::Tls;
+use flotilla_test_support::tools;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 /// The number of shards of the clusters that [`start`] returns.
@@ -47,6 +53,41 @@ async fn start(builder: ClusterBuilder) -> Cluster {
 /// Returns the `host:port` on which `node` serves the Redis protocol.
 fn address(cluster: &Cluster, node: u64) -> String {
     cluster.node(node).spec().redis.clone().expect("the cluster serves the Redis protocol")
+}
+
+/// Returns the path of a file, given relative to this one.
+fn file(name: &str) -> String {
+    format!("{}/tests/e2e/redis/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
+/// A program whose clients must leave a node when it fails.
+struct LeavingClients(Child);
+
+impl LeavingClients {
+    /// Starts `program`, and waits until it says that its clients use the node.
+    async fn start(program: &Path, arguments: &[String]) -> Self {
+        let mut command = Command::from(command_with_pdeathsig(program));
+        command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+        let mut child = command.spawn().expect("the program starts");
+        let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
+        let line = timeout(WAIT_TIMEOUT, lines.next_line()).await.expect("the clients use the node");
+        assert_eq!(line.expect("the program's output").as_deref(), Some("ready"));
+        Self(child)
+    }
+
+    /// Starts Sentinel clients of redis-py, ioredis and Sidekiq, which use the first of three `nodes`.
+    async fn with_sentinels(nodes: &[String]) -> Self {
+        tools::system("sidekiq");
+        let node = tools::pinned("node").display().to_string();
+        let arguments = [&["-B".to_owned(), file("applications/sentinel.py"), node], nodes].concat();
+        Self::start(&tools::pinned("python"), &arguments).await
+    }
+
+    /// Tells the program that the node has failed. Returns whether its clients then leave.
+    async fn leave(mut self) -> bool {
+        drop(self.0.stdin.take());
+        matches!(timeout(WAIT_TIMEOUT, self.0.wait()).await, Ok(Ok(status)) if status.success())
+    }
 }
 
 trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -98,7 +139,7 @@ impl Connection {
 
     /// Reads one RESP2 or RESP3 reply. Returns `None` if the node closed the connection.
     async fn read(&mut self) -> Option<String> {
-        let reply = tokio::time::timeout(WAIT_TIMEOUT, self.read_frame()).await.expect("the node replies")?;
+        let reply = timeout(WAIT_TIMEOUT, self.read_frame()).await.expect("the node replies")?;
         Some(String::from_utf8_lossy(&reply[..reply.len() - 2]).into_owned())
     }
 

@@ -2,10 +2,23 @@
 
 const assert = require("node:assert/strict");
 const { FlowProducer, Queue, QueueEvents, Worker } = require("bullmq");
+const { Cluster } = require("ioredis");
 
 const [producer, consumer] = process.argv.slice(2).map((at) => ({ connection: { url: `redis://${at}` } }));
 
+// A cluster client also connects to its first node, under the worker's name, if that is not its primary.
+async function checkWorkersOfClusterClients() {
+  const clusters = process.argv.slice(2).map((at) => new Cluster([`redis://${at}`], { slotsRefreshTimeout: 120_000 }));
+  const workers = clusters.map((connection) => new Worker("{cluster}", async () => {}, { connection }));
+  const queues = [{ connection: clusters[0] }, producer].map((options) => new Queue("{cluster}", options));
+  await Promise.all(workers.map((worker) => worker.waitUntilReady()));
+  for (const queue of queues) assert.equal((await queue.getWorkers()).length, workers.length);
+  await Promise.all([...workers, ...queues].map((it) => it.close()));
+  clusters.forEach((cluster) => cluster.disconnect());
+}
+
 async function main() {
+  await checkWorkersOfClusterClients();
   const queue = new Queue("features", producer);
   const events = new QueueEvents("features", producer);
   const flows = new FlowProducer(producer);

@@ -3,6 +3,10 @@
 require "sidekiq"
 require "sidekiq/api"
 
+if ENV["SENTINELS"]
+  Sidekiq.configure_server { _1.redis = { url: ENV["REDIS_URL"], sentinels: JSON.parse(ENV["SENTINELS"]) } }
+end
+
 class Record
   include Sidekiq::Worker
 

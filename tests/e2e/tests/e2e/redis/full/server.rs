@@ -111,6 +111,9 @@ async fn user_sees_only_its_keys_and_changes_of_its_rights_reach_an_open_connect
     for command in ["PING", "GET a/1", "HELLO 3", "INFO", "SCAN 0", "CLUSTER SLOTS", "COMMAND", "MULTI"] {
         ada.expect(command, "-NOAUTH").await;
     }
+    for command in ["SENTINEL MASTERS", "ROLE", "SUBSCRIBE +switch-master"] {
+        ada.expect(command, "-NOAUTH").await;
+    }
     ada.expect("AUTH guess", "-WRONGPASS").await;
     ada.expect(&format!("AUTH root {token}"), "-WRONGPASS").await;
     assert!(ada.run(&format!("HELLO 2 AUTH default {token} SETNAME app")).await.starts_with("*14"));
@@ -122,6 +125,10 @@ async fn user_sees_only_its_keys_and_changes_of_its_rights_reach_an_open_connect
     for command in ["FLUSHALL", "FLUSHDB", "CLIENT KILL ID 1", "CONFIG SET list-compress-depth 1", "GET b/1"]
     {
         ada.expect(command, "-NOPERM").await;
+    }
+    assert!(ada.run("SENTINEL MASTERS").await.contains("mymaster"));
+    for command in ["SUBSCRIBE +switch-master", "UNSUBSCRIBE"] {
+        assert!(ada.run(command).await.starts_with("*3"), "{command}");
     }
     let own = ada.run("CLIENT LIST").await;
     let all = root.run("CLIENT LIST").await;

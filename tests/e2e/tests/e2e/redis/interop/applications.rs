@@ -13,8 +13,9 @@ use flotilla_e2e::proxy::{LinkFaults, Proxy};
 use flotilla_test_support::tools;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
+use xxhash_rust::xxh3::xxh3_64;
 
-use super::super::{Connection, SHARDS, address, start};
+use super::super::{Connection, LeavingClients, SHARDS, address, one_node, start};
 use super::{PROGRAM_TIMEOUT, ServerMode, file, start_reference};
 
 /// How long the replication is held up before some of the kills, as by a failing network.
@@ -26,7 +27,11 @@ const PROGRAMS: [&str; 2] = ["bullmq_jobs.js", "rq_jobs.py"];
 
 /// Runs a program of the folder `applications`, which must succeed, and returns its output.
 async fn run(name: &str, arguments: &[String], worker_options: &str) -> String {
-    let interpreter = tools::pinned(if name.starts_with("bullmq") { "node" } else { "python" });
+    let interpreter = match name.rsplit_once('.') {
+        Some((_, "js")) => tools::pinned("node"),
+        Some((_, "php")) => tools::system("php"),
+        _ => tools::pinned("python"),
+    };
     let arguments = [&[file(&format!("applications/{name}"))], arguments].concat();
     let env_vars = [("PYTHONDONTWRITEBYTECODE", "1"), ("WORKER_OPTIONS", worker_options)];
     run_program(&interpreter, &arguments, Stdio::null(), &env_vars).await.expect(0, &[]).stdout
@@ -42,6 +47,64 @@ async fn celery_dramatiq_rq_bullmq_sidekiq_and_django_redis_work_unchanged() {
     let (_, output) = timeout(PROGRAM_TIMEOUT, both).await.expect("the applications finish");
     assert!(output.contains("BullMQ passed"), "{output}");
     cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sentinel_clients_agree_on_a_node_and_leave_it_when_it_is_killed() {
+    let cluster = start(Cluster::builder().weight(Weight::Medium)).await;
+    let clients = LeavingClients::with_sentinels(&[1, 2, 3].map(|node| address(&cluster, node))).await;
+    cluster.kill9(&[1]);
+    assert!(clients.leave().await);
+    cluster.restart(&[1]);
+    cluster.finish().await;
+}
+
+/// Runs `check` with the address of a real server, and then with that of a node.
+async fn check_on_both(check: impl AsyncFn(String)) {
+    let server = tools::pinned("redis-server");
+    let cluster = start(one_node().weight(Weight::Heavy)).await;
+    let (_reference, reference) = start_reference(&server, cluster.dir(), ServerMode::Standalone).await;
+    for (name, address) in [("Valkey", reference), ("Flotilla", address(&cluster, 1))] {
+        println!("running on {name}");
+        timeout(PROGRAM_TIMEOUT, Box::pin(check(address))).await.expect("the check ends");
+    }
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bullmq_trims_and_drains_a_backlog() {
+    check_on_both(async |server| drop(run("bullmq_backlog.js", &[server], DEFAULT_OPTIONS).await)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn laravel_moves_a_backlog_of_due_jobs() {
+    check_on_both(async |server| drop(run("laravel_backlog.php", &[server], DEFAULT_OPTIONS).await)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rq_worker_starts_with_a_backlog_of_expired_jobs() {
+    const REGISTRY: &str = "rq:finished:default";
+    let python = tools::pinned("python");
+    // The index of a sorted set has this order. In any other, each member would rewrite a page.
+    let mut jobs: Vec<String> = (0..300_000).map(|number| format!("{number:036}")).collect();
+    jobs.sort_by_cached_key(|job| xxh3_64(job.as_bytes()));
+    let entry = |(index, job): (usize, &String)| {
+        let expiry = if index % 15 == 0 { index } else { 9_000_000_000 + index };
+        format!("{expiry} {job}")
+    };
+    let entries: Vec<String> = jobs.iter().enumerate().map(entry).collect();
+    check_on_both(async |server| {
+        let url = format!("redis://{server}");
+        let mut connection = Connection::connect(server, None).await;
+        for entries in entries.chunks(5000) {
+            connection.expect(&format!("ZADD {REGISTRY} {}", entries.join(" ")), ":5000").await;
+        }
+        for [command, argument] in [["enqueue", "os.getpid"], ["worker", "--burst"]] {
+            super::run(&python, &["-m", "rq.cli", command, "--url", &url, argument], Stdio::null()).await;
+        }
+        connection.expect(&format!("ZCARD {REGISTRY}"), ":280001").await;
+    })
+    .await;
 }
 
 /// One run of one of the [`PROGRAMS`].
