@@ -5,34 +5,33 @@ use std::time::Duration;
 use flotilla_proto::kv_v1::{PollKeyRequest, PollKeyResponse};
 
 use crate::attempt::{AttemptOutcome, classify_reply};
+use crate::client::Client;
 use crate::context::ClientContext;
 use crate::failover::long_poll_to_leader;
-use crate::reserve::Reserver;
 use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions};
 use crate::retry_loop::{RetryableRequest, call_with_retry};
 
-impl Reserver {
-    /// Sends `request` to the leader of its key, which waits for at most `wait`. A holder in it must
-    /// be this one. Returns `None` if no leader answers.
+impl Client {
+    /// Sends `request` to the leader of its key, which waits for at most `wait`. Returns `None` if no leader
+    /// answers. Only a node may use it.
+    #[doc(hidden)]
     pub async fn poll_key(&self, request: PollKeyRequest, wait: Duration) -> Option<PollKeyResponse> {
-        let client = &self.client;
-        let shard = client.context().topology.view().shard(&request.key)?;
+        let shard = self.context().topology.view().shard(&request.key)?;
         let options = CallOptions {
             attempt_timeout: ATTEMPT_TIMEOUT + wait,
-            ..client.call_options(shard, client.deadline() + wait)
+            ..self.call_options(shard, self.deadline() + wait)
         };
-        let request = PollKeyRequest { account: client.account, ..request };
-        call_with_retry(client.context(), &PollKeyCall { reserver: self, request, wait }, options).await.ok()
+        let request = PollKeyRequest { account: self.account, ..request };
+        call_with_retry(self.context(), &PollKeyCall { request, wait }, options).await.ok()
     }
 }
 
-struct PollKeyCall<'a> {
-    reserver: &'a Reserver,
+struct PollKeyCall {
     request: PollKeyRequest,
     wait: Duration,
 }
 
-impl RetryableRequest for PollKeyCall<'_> {
+impl RetryableRequest for PollKeyCall {
     type Response = PollKeyResponse;
 
     fn describe(&self) -> String {
@@ -53,19 +52,10 @@ impl RetryableRequest for PollKeyCall<'_> {
         let wait = if is_leader { self.wait.min(target.remaining() * 3 / 4) } else { Duration::ZERO };
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
         let request = PollKeyRequest { gid: target.gid, wait_ms, ..self.request.clone() };
-        let is_new_address =
-            request.holder.is_some() && self.reserver.addresses.lock().insert(target.address.clone());
         let call = client.poll_key(context.connections.streaming_request(request));
         match long_poll_to_leader(context, target, wait, Box::pin(call)).await {
             Ok(PollKeyResponse { refusal: Some(refusal), .. }) => classify_reply(refusal).cast_refusal(),
-            Ok(response) => {
-                // The leader has reserved nothing, so it needs no release.
-                if is_new_address && (response.version == 0 || Some(response.version) == self.request.version)
-                {
-                    self.reserver.addresses.lock().remove(&target.address);
-                }
-                AttemptOutcome::Done(response)
-            }
+            Ok(response) => AttemptOutcome::Done(response),
             Err(failure) => AttemptOutcome::Failed(failure),
         }
     }

@@ -28,13 +28,13 @@ const RENEWAL_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// The reservations of one holder. Dropping it releases them in the background. Only a node may use it.
 pub struct Reserver {
-    pub(crate) client: Client,
+    client: Client,
     holder: Holder,
     latest_ms: Arc<AtomicU64>,
     /// The times at which groups have held keys since the holds were last aligned.
     held_at_ms: Mutex<BTreeSet<u64>>,
     /// The nodes that may have a reservation.
-    pub(crate) addresses: Mutex<BTreeSet<Arc<str>>>,
+    addresses: Mutex<BTreeSet<Arc<str>>>,
     /// Since when it has reserved keys that its user may not write.
     uses_quota_since: Mutex<Option<Instant>>,
 }
@@ -54,12 +54,6 @@ impl Reserver {
             addresses: Mutex::default(),
             uses_quota_since: Mutex::default(),
         }
-    }
-
-    /// Gives a new holder the place of work that has waited since the Unix time `time_ms`.
-    pub fn waiting_since(mut self, time_ms: u64) -> Self {
-        self.holder.time_ms = time_ms;
-        self
     }
 
     /// Gives a new holder the place just before `other`, for which it works and so must not wait.
@@ -197,6 +191,12 @@ impl Client {
             parts.entry(gid).or_default().push(item);
         }
         parts.into_values().collect()
+    }
+
+    /// Returns when this client last saw which node leads group `gid`, and the id of that node.
+    #[doc(hidden)]
+    pub fn known_leader(&self, gid: u64) -> Option<(Instant, u64)> {
+        self.context().topology.leader_node(gid)
     }
 }
 

@@ -66,8 +66,8 @@ pub(crate) struct TopologyCache {
 
 #[derive(Default)]
 struct RoutingCache {
-    /// The address of each group's last known leader, by gid.
-    leaders: BTreeMap<u64, Arc<str>>,
+    /// The address of each group's last known leader, and when that was last confirmed, by gid.
+    leaders: BTreeMap<u64, (Instant, Arc<str>)>,
     /// The serving group of each shard that is served by a group other than its owner in the config, usually
     /// because it is moving.
     owner_overrides: BTreeMap<u32, u64>,
@@ -151,15 +151,20 @@ impl TopologyCache {
     }
 
     pub fn leader(&self, gid: u64) -> Option<Arc<str>> {
-        self.cache.lock().leaders.get(&gid).cloned()
+        self.cache.lock().leaders.get(&gid).map(|(_, address)| address.clone())
+    }
+
+    /// Returns when the cached leader of group `gid` was last confirmed, and the id of its node.
+    pub fn leader_node(&self, gid: u64) -> Option<(Instant, u64)> {
+        let (at, address) = self.cache.lock().leaders.get(&gid)?.clone();
+        let view = self.views.borrow();
+        let mut nodes = view.registry.group(gid)?.replicas.iter().map(|replica| replica.node);
+        Some((at, nodes.find(|node| view.registry.node(*node).is_some_and(|it| *it.address == *address))?))
     }
 
     /// Caches `address` as the leader of group `gid`.
     pub fn set_leader(&self, gid: u64, address: &Arc<str>) {
-        let leaders = &mut self.cache.lock().leaders;
-        if leaders.get(&gid) != Some(address) {
-            leaders.insert(gid, address.clone());
-        }
+        self.cache.lock().leaders.insert(gid, (Instant::now(), address.clone()));
     }
 
     /// Records a replica's report that group `gid` has no quorum.
@@ -182,7 +187,7 @@ impl TopologyCache {
     /// Removes the cached leader of group `gid` if it is `address`.
     pub fn clear_leader(&self, gid: u64, address: &Arc<str>) {
         let leaders = &mut self.cache.lock().leaders;
-        if leaders.get(&gid) == Some(address) {
+        if leaders.get(&gid).is_some_and(|(_, leader)| leader == address) {
             leaders.remove(&gid);
         }
     }

@@ -15,7 +15,7 @@ use flotilla_server::metrics::RequestMetrics;
 use flotilla_server::quota::NodeQuota;
 use flotilla_types::limits::{TxnLimits, VALUE_BYTES_MAX};
 use flotilla_types::shares::Account;
-use flotilla_types::{ClusterId, NodeId};
+use flotilla_types::{ClusterId, GroupId, NodeId};
 use futures::stream::{BoxStream, StreamExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -181,7 +181,7 @@ impl Gateway {
     }
 
     /// Waits until a shutdown begins.
-    pub(crate) async fn draining(&self) {
+    pub async fn draining(&self) {
         self.0.draining.cancelled().await;
     }
 
@@ -194,6 +194,12 @@ impl Gateway {
     /// the cluster version. The gRPC and HTTP APIs keep to [`TxnLimits::PUBLIC`].
     pub fn txn_limits(&self) -> TxnLimits {
         TxnLimits::of_node(self.0.env.memory.limit_bytes(), self.0.topology.borrow().config.cluster_version)
+    }
+
+    /// Returns when a call last showed which node leads group `gid`, and the id of that node.
+    pub fn leader(&self, gid: GroupId) -> Option<(Instant, u64)> {
+        let clients = [&self.0.small, &self.0.large, &self.0.watches];
+        clients.into_iter().filter_map(|client| client.known_leader(gid.get())).max()
     }
 
     /// Returns the node's cached topology and every later one. Its `registry.fence` says whether a cutover

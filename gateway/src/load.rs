@@ -2,12 +2,12 @@
 //!
 //! Nothing here checks permissions or counts values against a quota. The caller must do both.
 
-use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Client, Op, Reply, Reserver};
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Get, Holder, ReserveRequest, Txn};
+use flotilla_proto::kv_v1::{Get, Holder, PollKeyRequest, PollKeyResponse, ReserveRequest, Txn};
 use flotilla_types::limits::TXN_KEYS_MAX;
 use flotilla_types::shares::Account;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -98,9 +98,15 @@ impl Gateway {
         }
     }
 
-    /// Returns the holder for one poll on behalf of a client that blocked at the Unix time `since_ms`.
-    pub fn poller(&self, account: Account, since_ms: u64) -> Reserver {
-        Reserver::new(self.watch_client().with_account(account), Arc::default()).waiting_since(since_ms)
+    /// Polls the leader of a key for the user with `account`, for at most `wait`. Returns `None` if no leader
+    /// answers.
+    pub async fn poll_key(
+        &self,
+        account: Account,
+        request: PollKeyRequest,
+        wait: Duration,
+    ) -> Option<PollKeyResponse> {
+        self.watch_client().with_account(account).poll_key(request, wait).await
     }
 
     /// Reads `keys`, each of which comes with a tag, with one request to each group. Each item of the stream

@@ -15,7 +15,7 @@
 //! | [`recovery_v1`] | recovering from a lost quorum | operators, nodes |
 //! | [`monitor_v1`] | a node's recent events, diagnostics and log filter | operators, nodes |
 //! | [`freeze_v1`] | making a group read-only | nodes |
-//! | [`redis_v1`] | Redis pub/sub and `CLIENT` | nodes |
+//! | [`redis_v1`] | Redis pub/sub, `CLIENT` and forwarded commands | nodes |
 //! | [`raft_v1`] | Raft | nodes |
 //!
 //! The messages of [`kv_v1`], [`ctrl_v1`] and [`migration_v1`] are re-exported from `flotilla-messages`,

@@ -122,6 +122,15 @@ pub(super) enum BatchOutcome {
     Failed(Error),
 }
 
+impl BatchOutcome {
+    /// Counts the strings of the replies against a connection's memory until they have been encoded.
+    pub fn track(&mut self, quota: &ClientQuota) {
+        if let Self::Done(replies) = self {
+            replies.iter_mut().for_each(|reply| track(reply, quota));
+        }
+    }
+}
+
 /// Runs `batches` on `overlay`, one after the other. Returns the outcomes of the first ones, of which there
 /// is at least one, or `None` if the run must be repeated. The outcomes, including errors, hold only if the
 /// overlay's guesses are right and its commit succeeds.
@@ -144,11 +153,6 @@ pub(super) fn run(
         }
         let earlier = outcomes.len();
         let result = run_one(overlay, batch, &mut size, deadline);
-        if result.is_ok() && overlay.has_overtaken_other_nodes() {
-            // The next commit waits for their turns.
-            overlay.abort_batch();
-            break;
-        }
         let result = result.and_then(|replies| {
             outcomes.push(BatchOutcome::Done(replies));
             let mut served = take(&mut overlay.served);
@@ -237,8 +241,7 @@ pub(super) fn reply_bytes(reply: &Value) -> usize {
         }
 }
 
-/// Counts the strings of `reply` against a connection's memory until they have been encoded.
-pub(super) fn track(reply: &mut Value, quota: &ClientQuota) {
+fn track(reply: &mut Value, quota: &ClientQuota) {
     match reply {
         Value::Bulk(bytes) => *bytes = quota.track(take(bytes)),
         Value::Array(items) | Value::Set(items) | Value::Push(items) => {

@@ -17,6 +17,7 @@ use super::connection_state::ConnectionState;
 use super::error::{self, OutcomeUnknown};
 use super::overlay::{Overlay, Stop};
 use super::parser::parse_integer;
+use super::script::Scripts;
 use super::value::Value;
 
 const TABLES: &[&[Command]] = &[
@@ -174,7 +175,7 @@ pub(super) enum Handler {
     /// Needs the connection's state, and may wait.
     Async(for<'a> fn(&'a mut ConnectionState, &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>>),
     /// Returns the script to run, or an error reply.
-    Script(fn(&ConnectionState, &[Bytes]) -> Result<Arc<dyn Script>, Value>),
+    Script(fn(&Scripts, &Caller, &[Bytes]) -> Result<Arc<dyn Script>, Value>),
     /// The next argument selects one of these. One without `|` in its name serves the command alone.
     Subcommands(&'static [Command]),
 }
@@ -187,6 +188,9 @@ pub(super) trait Script: Send + Sync {
     /// Returns the SHA-1 of the script if it may write keys that it does not declare: it has done so, or it
     /// has not completed a run yet. Its calls may then conflict whichever keys they declare.
     fn undeclared_writer(&self) -> Option<[u8; 20]>;
+
+    /// Returns the text of the script.
+    fn text(&self) -> Bytes;
 }
 
 /// A command as operations of the store, which need no earlier read and so cannot conflict with other
@@ -238,13 +242,6 @@ impl Command {
     /// Returns whether [`Overlay::call`] can run the command.
     pub(super) fn is_data(&self) -> bool {
         self.data_handler().is_some()
-    }
-
-    /// Returns whether the command changes one key, which it must load first.
-    pub(super) fn is_read_modify_write(&self) -> bool {
-        self.may_write()
-            && self.direct.is_none()
-            && matches!(self.keys, Keys::Range { first: 1, last: 1, .. })
     }
 
     /// Returns whether the command may change keys.

@@ -102,7 +102,7 @@ fn admit_request(state: &mut ConnectionState, request: Request) -> Result<Step, 
         }
         (Handler::Data(_), _) => Step::single(state.call(), state.database(), request.into()),
         (Handler::Script(prepare), _) => {
-            let script = Some(prepare(state, &request.args)?);
+            let script = Some(prepare(state.scripts(), state.caller(), &request.args)?);
             Step::single(state.call(), state.database(), Action { request, script })
         }
         _ => Step::Barrier(request),

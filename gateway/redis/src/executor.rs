@@ -6,10 +6,12 @@
 //! * If all of its commands have a [`Direct`](super::command::Direct) form, they need no earlier read.
 //! * Any other window runs on an overlay. See [`optimistic`](super::optimistic).
 //! * Windows that would conflict share their loads and commits. See [`group_commit`](super::group_commit).
+//! * Those of different nodes meet on one node. See [`forwarding`](super::forwarding).
 
 use std::collections::BTreeSet;
 use std::slice;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_client::{Code, Op, Reply};
@@ -28,9 +30,11 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::batch::{self, Action, AtomicBatch, BatchOutcome};
-use super::blocking::Blocking;
-use super::group_commit::{Form, Queues};
+use super::blocking::{Blocking, Wait};
+use super::forwarding::{Forwarding, Route};
+use super::group_commit::{Form, Place, Queues};
 use super::limits::{self, LARGE_TIME_MAX, Limits};
+use super::metrics::Work;
 use super::optimistic::Execution;
 use super::overlay::{Lookups, Overlay};
 use super::page_cache::PageCache;
@@ -62,6 +66,8 @@ struct Inner {
     gateway: Gateway,
     queues: Queues,
     blocking: Blocking,
+    forwarding: Forwarding,
+    counts: [AtomicU64; Work::NAMES.len()],
     outbox: Outbox,
     pages: Arc<PageCache>,
     script_threads: Resource,
@@ -77,6 +83,8 @@ impl Executor {
         Self(Arc::new(Inner {
             pages: Arc::new(PageCache::new(gateway.env().memory.pool(Share::PageCache).clone())),
             outbox: Outbox::new(gateway.clone()),
+            forwarding: Forwarding::new(gateway.clone()),
+            counts: Default::default(),
             gateway,
             queues: Queues::default(),
             blocking: Blocking::default(),
@@ -103,6 +111,19 @@ impl Executor {
     /// Returns the counts of the batches that this node has executed.
     pub fn lookups(&self) -> &Mutex<Lookups> {
         &self.0.lookups
+    }
+
+    pub fn forwarding(&self) -> &Forwarding {
+        &self.0.forwarding
+    }
+
+    pub fn count(&self, work: Work) {
+        self.0.counts[work as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns how often each [`Work`] was counted.
+    pub fn counts(&self) -> [u64; Work::NAMES.len()] {
+        self.0.counts.each_ref().map(|count| count.load(Ordering::Relaxed))
     }
 
     pub fn queues(&self) -> &Queues {
@@ -145,6 +166,54 @@ impl Executor {
     ///
     /// No batch takes effect behind one that has failed or was aborted.
     pub async fn execute(&self, window: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
+        let mut route = self.route(window);
+        if route.is_none() {
+            let outcomes = self.execute_at(Place::Anywhere, window).await;
+            if !outcomes.is_empty() {
+                return outcomes;
+            }
+            route = self.route(window);
+        }
+        if let Some(route) = route {
+            let outcomes = Box::pin(self.forward(route, window, None)).await;
+            if !outcomes.is_empty() {
+                return outcomes;
+            }
+        }
+        Box::pin(self.execute_here(window)).await
+    }
+
+    /// Returns where `window` should be forwarded. One that needs no earlier read cannot conflict, and stays.
+    pub fn route(&self, window: &[Arc<AtomicBatch>]) -> Option<Route> {
+        let is_direct = |batch: &Arc<AtomicBatch>| {
+            batch.actions.iter().all(|action| action.request.direct(batch.database, self.now_ms()).is_some())
+        };
+        self.0.forwarding.route(window).filter(|_| !window.iter().all(is_direct))
+    }
+
+    /// Calls [`Forwarding::send`], and counts the replies against their connection.
+    pub async fn forward(
+        &self,
+        route: Route,
+        window: &[Arc<AtomicBatch>],
+        wait: Option<&Wait>,
+    ) -> Vec<BatchOutcome> {
+        self.count(Work::Forward);
+        let mut outcomes = self.0.forwarding.send(route, window, wait).await;
+        for (outcome, batch) in outcomes.iter_mut().zip(window) {
+            outcome.track(&batch.call.quota);
+        }
+        outcomes
+    }
+
+    /// Like [`Self::execute`], but never forwards.
+    pub async fn execute_here(&self, window: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
+        self.execute_at(Place::Here, window).await
+    }
+
+    /// Like [`Self::execute_here`]. With [`Place::Anywhere`], there are no outcomes if a load has shown that
+    /// the window belongs on another node.
+    pub async fn execute_at(&self, place: Place, window: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
         // A batch with watches is a window of its own, because a failed watch fails a whole direct form.
         let end = window.iter().position(|batch| !batch.watches.is_empty());
         let window = &window[..end.map_or(window.len(), |index| index.max(1))];
@@ -167,7 +236,7 @@ impl Executor {
         }
         let mut outcomes = match direct {
             Some(outcomes) => outcomes,
-            None if may_share => Box::pin(self.0.queues.submit(self, window, form)).await,
+            None if may_share => Box::pin(self.0.queues.submit(self, window, form, place)).await,
             None => Execution::new(self, window, first.call.deadline()).finish().await,
         };
         for (batch, outcome) in window.iter().zip(&mut outcomes) {
@@ -177,8 +246,8 @@ impl Executor {
                 if is_mixed && replies.iter().any(|reply| batch::reply_bytes(reply) >= LARGE_REPLY_BYTES) {
                     *self.0.large_reply_at.lock() = Some(Instant::now());
                 }
-                replies.iter_mut().for_each(|reply| batch::track(reply, &first.call.quota));
             }
+            outcome.track(&first.call.quota);
         }
         outcomes
     }

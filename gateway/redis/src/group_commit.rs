@@ -10,9 +10,8 @@
 //!   is skipped unless an attempt with it has begun.
 //! * A busy queue pauses briefly after a commit. Otherwise the clients that it has just answered would always
 //!   miss the next one, and each commit would serve only half of the clients.
-//! * After a conflict, nodes take *turns*: a queue first reserves the keys that its writes declare, and then
-//!   executes all windows that have arrived meanwhile. If that conflicts too, it reserves every key it loads.
-//! * Blocking commands run first or last in their commit. See [`Position`].
+//! * For a while after a conflict, the windows with the same claims reserve their keys from the start.
+//! * Blocking commands run last in their commit. Before a write, they would block and need a commit of their own.
 //! * If a commit exceeds a limit, it is halved until the batch at fault fails alone.
 //! * If the outcome of a commit is unknown, it is unknown for every batch in it.
 //! * Each account has its own claims, so that no user queues behind the scripts of another.
@@ -21,20 +20,20 @@
 //!   with unfinished moves, each shard counts as a group. See [`Executor::failure_domains`].
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::mem::take;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use flotilla_gateway::{Error, KeyReservation, Reason};
+use flotilla_gateway::{Error, Reason};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::batch::{self, AtomicBatch, BatchOutcome};
-use super::blocking::{Position, Served};
+use super::blocking::{Served, may_block};
 use super::executor::{Executor, contended};
 use super::optimistic::Execution;
 use super::parser::request_bytes;
@@ -47,9 +46,7 @@ const QUEUE_WINDOWS_MAX: usize = 16 * 1024;
 /// For how long after a conflict the windows with the same claims reserve their keys from the start.
 const CONFLICT_MEMORY: Duration = Duration::from_secs(1);
 /// Slow work adds this many times its duration, of which at most [`CONFLICT_MEMORY`] counts.
-const CONFLICT_MEMORY_TURNS: u32 = 4;
-/// The number of keys that a turn reserves.
-const TURN_KEYS_MAX: usize = 1024;
+const CONFLICT_MEMORY_FACTOR: u32 = 4;
 /// The number of claims whose latest conflict is remembered.
 const CONFLICT_SLOTS: u64 = 4096;
 /// For how long after an outage or a repeated stall only windows on the same groups share a queue.
@@ -79,6 +76,13 @@ pub(super) enum Form {
     Overlay,
 }
 
+/// Whether a window may still be [forwarded](super::forwarding).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Place {
+    Anywhere,
+    Here,
+}
+
 /// The queues of a node. A queue exists only while it is in use.
 #[derive(Default)]
 pub(super) struct Queues {
@@ -91,20 +95,11 @@ struct State {
     last_id: QueueId,
     queues: HashMap<QueueId, VecDeque<Waiter>>,
     claims: HashMap<Claim, Claimants>,
-    /// A direct-mapped cache of each claim's latest conflict.
-    conflicts: HashMap<u64, (Claim, Conflict)>,
+    /// A direct-mapped cache of until when each claim's latest conflict is remembered.
+    conflicts: HashMap<u64, (Claim, Instant)>,
     /// Until when each set of groups has its own claims.
     separate_until: Option<Instant>,
     stalled_at: Option<Instant>,
-}
-
-#[derive(Clone, Copy)]
-struct Conflict {
-    at: Instant,
-    /// How long its execution took. The lease of a turn must last as long.
-    duration: Duration,
-    /// Whether it happened in spite of a reservation.
-    was_reserved: bool,
 }
 
 /// The unfinished windows that have one claim.
@@ -120,22 +115,25 @@ struct Waiter {
     window: Vec<Weak<AtomicBatch>>,
     bytes: usize,
     form: Form,
-    position: Position,
+    place: Place,
+    may_block: bool,
     claims: Vec<Claim>,
     /// When it is too late to begin an attempt.
     deadline: Instant,
-    /// Gets no outcomes if the window must be submitted again.
-    outcomes: oneshot::Sender<Vec<BatchOutcome>>,
+    /// Gets `None` if the window must be submitted again.
+    outcomes: oneshot::Sender<Option<Vec<BatchOutcome>>>,
 }
 
 impl Queues {
     /// Adds `window` to a queue, and returns the outcomes of its first batches. It must have at least one
-    /// batch. With watches, its `form` must be [`Form::Overlay`].
+    /// batch. With watches, its `form` must be [`Form::Overlay`]. There are no outcomes if its `place`
+    /// allows another node, and it belongs there.
     pub async fn submit(
         &self,
         executor: &Executor,
         window: &[Arc<AtomicBatch>],
         form: Form,
+        place: Place,
     ) -> Vec<BatchOutcome> {
         let started = Instant::now();
         let mut deadline = window[0].call.deadline();
@@ -145,7 +143,8 @@ impl Queues {
                 window: window.iter().map(Arc::downgrade).collect(),
                 bytes: batch::actions(window).map(|action| request_bytes(&action.request.args)).sum(),
                 form,
-                position: executor.blocking().position(window),
+                place,
+                may_block: batch::actions(window).any(|action| may_block(&action.request)),
                 claims: self.claims_of(executor, window),
                 deadline,
                 outcomes,
@@ -156,14 +155,15 @@ impl Queues {
             }
             let outcomes = receiver.await.unwrap_or_else(|_| {
                 let error = Error::new(Reason::OutcomeUnknown, "the node shut down during the request");
-                vec![BatchOutcome::Failed(error); window.len()]
+                Some(vec![BatchOutcome::Failed(error); window.len()])
             });
-            if matches!(outcomes.first(), Some(BatchOutcome::Failed(error)) if *error == contended())
+            if let Some([BatchOutcome::Failed(error), ..]) = outcomes.as_deref()
+                && *error == contended()
                 && window[0].call.deadline.is_none()
                 && executor.may_have_waited_for_large_request(started)
             {
                 deadline = window[0].call.deadline();
-            } else if !outcomes.is_empty() {
+            } else if let Some(outcomes) = outcomes {
                 return outcomes;
             }
         }
@@ -233,26 +233,28 @@ impl State {
         }
         // While commits leave out their last windows, those would starve.
         if batches_max == COMMIT_BATCHES_MAX && count < COMMIT_BATCHES_MAX / 2 {
-            windows.sort_by_key(|(waiter, _)| waiter.position);
+            windows.sort_by_key(|(waiter, _)| waiter.may_block);
         }
         let (waiters, windows): (Vec<_>, Vec<_>) = windows.into_iter().unzip();
         Some((waiters, windows.concat()))
     }
 
-    /// Hands `outcomes` to the first of `waiters`, and returns the others to the front of `queue`.
+    /// Hands `outcomes` to the first of `waiters`, and returns the others to the front of `queue`. Without any
+    /// outcome, all of them leave to be forwarded.
     fn complete(&mut self, queue: QueueId, waiters: Vec<Waiter>, outcomes: Vec<BatchOutcome>) {
         if let Some(BatchOutcome::Failed(error)) = outcomes.first()
             && matches!(error.reason, Reason::Unavailable | Reason::OutcomeUnknown)
         {
             self.separate_groups(OUTAGE_MEMORY);
         }
+        let is_moving = outcomes.is_empty();
         let mut outcomes = outcomes.into_iter().peekable();
         let mut waiters = waiters.into_iter();
-        while outcomes.peek().is_some()
+        while (is_moving || outcomes.peek().is_some())
             && let Some(waiter) = waiters.next()
         {
             let own = outcomes.by_ref().take(waiter.window.len()).collect();
-            self.end(waiter, own);
+            self.end(waiter, Some(own));
         }
         let waiting = self.queues.entry(queue).or_default();
         waiters.rev().for_each(|waiter| waiting.push_front(waiter));
@@ -264,7 +266,7 @@ impl State {
             self.stalled_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < OUTAGE_MEMORY);
         self.separate_groups(if is_repeated { OUTAGE_MEMORY } else { STALL_MEMORY });
         for waiter in self.queues.get_mut(&queue).map(take).unwrap_or_default() {
-            self.end(waiter, Vec::new());
+            self.end(waiter, None);
         }
     }
 
@@ -274,10 +276,10 @@ impl State {
 
     fn fail(&mut self, waiter: Waiter, error: Error) {
         let outcomes = vec![BatchOutcome::Failed(error); waiter.window.len()];
-        self.end(waiter, outcomes);
+        self.end(waiter, Some(outcomes));
     }
 
-    fn end(&mut self, waiter: Waiter, outcomes: Vec<BatchOutcome>) {
+    fn end(&mut self, waiter: Waiter, outcomes: Option<Vec<BatchOutcome>>) {
         self.release(waiter.claims);
         // The client may have disconnected.
         let _ = waiter.outcomes.send(outcomes);
@@ -294,27 +296,19 @@ impl State {
         }
     }
 
-    fn record_conflict(&mut self, waiters: &[Waiter], conflict: Conflict) {
+    fn record_conflict(&mut self, waiters: &[Waiter], duration: Duration) {
+        let until = Instant::now() + CONFLICT_MEMORY + duration.min(CONFLICT_MEMORY) * CONFLICT_MEMORY_FACTOR;
         for claim in waiters.iter().flat_map(|waiter| &waiter.claims) {
-            self.conflicts.insert(claim % CONFLICT_SLOTS, (*claim, conflict));
+            self.conflicts.insert(claim % CONFLICT_SLOTS, (*claim, until));
         }
     }
 
-    fn recent_conflict(&self, waiters: &[Waiter]) -> Option<Conflict> {
-        waiters.iter().flat_map(|waiter| &waiter.claims).find_map(|claim| {
-            let (cached, conflict) = self.conflicts.get(&(claim % CONFLICT_SLOTS))?;
-            let memory = CONFLICT_MEMORY + conflict.duration * CONFLICT_MEMORY_TURNS;
-            (cached == claim && conflict.at.elapsed() < memory).then_some(*conflict)
+    fn has_recent_conflict(&self, waiters: &[Waiter]) -> bool {
+        waiters.iter().flat_map(|waiter| &waiter.claims).any(|claim| {
+            let cached = self.conflicts.get(&(claim % CONFLICT_SLOTS));
+            cached.is_some_and(|(cached, until)| cached == claim && Instant::now() < *until)
         })
     }
-}
-
-fn may_be_direct(waiters: &[Waiter]) -> bool {
-    waiters.iter().all(|waiter| waiter.form == Form::DirectIfPossible)
-}
-
-fn latest_deadline(waiters: &[Waiter]) -> Instant {
-    waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or_else(Instant::now)
 }
 
 /// The task of one queue.
@@ -326,23 +320,15 @@ struct Worker {
 impl Worker {
     async fn run(self) {
         let mut batches_max = COMMIT_BATCHES_MAX;
-        let mut turn = None;
         loop {
             let next = self.state().lock().pop(self.queue, batches_max);
             let Some((mut waiters, batches)) = next else { return };
-            if turn.is_none() {
-                turn = self.wait_for_turn(&waiters, &batches).await;
-                if turn.is_some() {
-                    self.state().lock().complete(self.queue, waiters, Vec::new());
-                    continue;
-                }
-            }
             let started = Instant::now();
-            let execution = Box::pin(self.execute(&waiters, &batches, turn.take()));
+            let execution = Box::pin(self.execute(&waiters, &batches));
             let outcomes = self.detect_stall(&batches, execution).await;
             // Keys that are loaded for batches which do not fit into the commit are wasted work.
             let fitting = if outcomes.len() < batches.len() { outcomes.len() } else { batches_max };
-            batches_max = COMMIT_BATCHES_MAX.min(2 * fitting);
+            batches_max = if fitting == 0 { batches_max } else { COMMIT_BATCHES_MAX.min(2 * fitting) };
             let pause = (started.elapsed() / PAUSE_DIVISOR).min(PAUSE_MAX);
             let has_capacity = outcomes.len() == batches.len() && batches.len() <= PAUSE_BATCHES_MAX;
             if pause < PAUSE_MIN || !has_capacity || waiters.len() + self.waiting() < PAUSE_WINDOWS_MIN {
@@ -362,28 +348,6 @@ impl Worker {
         self.state().lock().queues.get(&self.queue).map_or(0, VecDeque::len)
     }
 
-    /// Reserves the keys that the writes of `batches` declare, if that is likely to prevent a conflict.
-    async fn wait_for_turn(
-        &self,
-        waiters: &[Waiter],
-        batches: &[Arc<AtomicBatch>],
-    ) -> Option<KeyReservation> {
-        let conflict = self.state().lock().recent_conflict(waiters)?;
-        let call = &batches[0].call;
-        let keys: BTreeSet<_> = batch::stored_keys(batches, |action| action.request.command.may_write())
-            .filter(|key| call.caller.may_write(key))
-            .take(TURN_KEYS_MAX)
-            .collect();
-        if conflict.was_reserved || may_be_direct(waiters) || keys.is_empty() {
-            return None;
-        }
-        let started = Instant::now().checked_sub(conflict.duration)?;
-        let mut reservation = self.executor.gateway().reservation(call, started);
-        let acquire = Box::pin(reservation.acquire(keys.into_iter().collect(), latest_deadline(waiters)));
-        self.detect_stall(batches, acquire).await;
-        Some(reservation)
-    }
-
     /// Awaits `work` for `batches`, and splits the queue if that stalls.
     async fn detect_stall<T>(&self, batches: &[Arc<AtomicBatch>], mut work: BoxFuture<'_, T>) -> T {
         if let Ok(result) = timeout(STALL, &mut work).await {
@@ -401,33 +365,23 @@ impl Worker {
         }
     }
 
-    async fn execute(
-        &self,
-        waiters: &[Waiter],
-        batches: &[Arc<AtomicBatch>],
-        turn: Option<KeyReservation>,
-    ) -> Vec<BatchOutcome> {
-        if turn.is_none()
-            && may_be_direct(waiters)
+    async fn execute(&self, waiters: &[Waiter], batches: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
+        if waiters.iter().all(|waiter| waiter.form == Form::DirectIfPossible)
             && let Some(outcomes) = Box::pin(self.executor.execute_directly(batches)).await
         {
             return outcomes;
         }
         let started = Instant::now();
-        let mut execution = Execution::new(&self.executor, batches, latest_deadline(waiters));
+        let deadline = waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or(started);
+        let mut execution = Execution::new(&self.executor, batches, deadline);
         execution.served = Served::new(&self.executor, None);
-        let was_reserved = turn.is_some() || self.state().lock().recent_conflict(waiters).is_some();
-        if let Some(reservation) = turn {
-            execution.use_turn(reservation);
-        } else if was_reserved {
+        execution.may_move = waiters.iter().all(|waiter| waiter.place == Place::Anywhere);
+        if self.state().lock().has_recent_conflict(waiters) {
             execution.reserve_keys();
         }
         let outcomes = execution.finish().await;
         if execution.has_conflicted() {
-            let duration = started.elapsed().min(CONFLICT_MEMORY);
-            self.state()
-                .lock()
-                .record_conflict(waiters, Conflict { at: Instant::now(), duration, was_reserved });
+            self.state().lock().record_conflict(waiters, started.elapsed());
         }
         outcomes
     }

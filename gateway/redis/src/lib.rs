@@ -8,6 +8,8 @@
 //!          pipeline                 commits the requests that have arrived together, and in their order
 //!         /        \
 //!      executor   server, multi     commands that need the connection's state
+//!         |
+//!     forwarding                    sends the work on a contended key to one node's executor
 //!      /     \
 //!   direct   overlay                strings, keys and script run on an overlay; group_commit shares it
 //!      \     /
@@ -32,6 +34,7 @@ mod executor;
 mod expiry;
 mod float;
 mod forecast;
+mod forwarding;
 mod group_commit;
 mod hashes;
 mod keys;

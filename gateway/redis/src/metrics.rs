@@ -59,6 +59,24 @@ pub struct RedisMetrics {
     disconnected_subscribers: AtomicU64,
 }
 
+/// The steps of the requests that cannot be [direct](super::command::Direct).
+#[derive(Clone, Copy)]
+pub(super) enum Work {
+    /// A read of the keys or pages that a run has missed.
+    Load,
+    /// An attempt that had to start again.
+    Conflict,
+    /// A run after the first of its attempt.
+    Rerun,
+    /// A window or a blocking command that was offered to another node.
+    Forward,
+}
+
+impl Work {
+    /// Their labels, in the order of their declaration.
+    pub const NAMES: [&str; 4] = ["load", "conflict", "rerun", "forward"];
+}
+
 /// Counts as an open connection until it is dropped.
 pub(super) struct OpenConnection<'a>(&'a AtomicU64);
 
@@ -95,6 +113,12 @@ impl RedisMetrics {
     /// Returns how often each command has been received, by name.
     pub fn commands(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.commands.iter().map(|(name, command)| (*name, command.received.load(Ordering::Relaxed)))
+    }
+
+    /// Returns how many loads, conflicts, reruns and forwards the node's requests have needed, by name.
+    pub fn steps(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let counts = self.server.upgrade().map(|server| server.executor.counts()).unwrap_or_default();
+        Work::NAMES.into_iter().zip(counts)
     }
 
     /// Returns the number of open connections.

@@ -217,7 +217,9 @@ impl Exec {
             exec.database = request.selected_database().unwrap_or(exec.database);
             let script =
                 request.check(&call.caller, exec.database).and_then(|()| match request.command.handler {
-                    Handler::Script(prepare) => prepare(state, &request.args).map(Some),
+                    Handler::Script(prepare) => {
+                        prepare(state.scripts(), &call.caller, &request.args).map(Some)
+                    }
                     _ => Ok(None),
                 });
             let reply = match script {

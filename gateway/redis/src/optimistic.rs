@@ -22,6 +22,7 @@
 //! An attempt keeps no value from an earlier one, and no batch joins after the first read. Every read is
 //! therefore made between the request and the reply of each batch.
 
+use std::collections::HashMap;
 use std::mem::take;
 use std::pin::pin;
 use std::sync::Arc;
@@ -32,7 +33,6 @@ use bytes::Bytes;
 use flotilla_client::{Code, Reply};
 use flotilla_env::blocking::blocking_if;
 use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
-use flotilla_proto::kv_v1::Holder;
 use flotilla_proto::kv_v1::op::{Get, Kind};
 use flotilla_server::quota::{ClientQuota, MemoryPermit};
 use flotilla_types::limits::TXN_OPS_MAX;
@@ -40,13 +40,15 @@ use futures::future::try_join_all;
 use futures::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep};
 
-use super::batch::{self, Action, AtomicBatch, BatchOutcome};
+use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::blocking::Served;
 use super::executor::{Executor, contended, is_worth_splitting, may_be_caused_by_one_part, txn};
 use super::forecast::Forecast;
+use super::forwarding::CONTENDED_KEYS_MAX;
 use super::large::{self, LargeRequest};
 use super::limits::{LARGE_TIME_MAX, Limits};
 use super::lister::Lister;
+use super::metrics::Work;
 use super::overlay::{Need, Overlay};
 use super::pubsub;
 use super::retry::{Conflict, HORIZON_MAX, Losses, Retry, Step, next_step};
@@ -70,6 +72,12 @@ const LAG_PAUSE_MIN: Duration = Duration::from_millis(5);
 pub(super) struct Execution<'a> {
     /// The blocked clients that share the commit.
     pub served: Served,
+    /// Whether the execution may end without outcomes, so that its batches are [forwarded](super::forwarding).
+    pub may_move: bool,
+    /// Whether the latest load has found a key contended.
+    has_found_contention: bool,
+    /// The versions that the previous attempt has observed. A key that has another one now is contended.
+    earlier_versions: HashMap<Bytes, u64>,
     executor: &'a Executor,
     /// The limits of its connection apply to all batches.
     first: &'a AtomicBatch,
@@ -86,8 +94,6 @@ pub(super) struct Execution<'a> {
     /// Set once the only batch has exceeded the ordinary limits.
     large: Option<Box<LargeRequest>>,
     reservation: Option<KeyReservation>,
-    /// Whether the reservation had the contended keys from the start. The first attempt reserves no others.
-    has_turn: bool,
     lister: Lister,
     losses: Losses,
     /// Whether the previous attempt wrote nothing, although its commands may write.
@@ -105,6 +111,9 @@ impl<'a> Execution<'a> {
     pub fn new(executor: &'a Executor, batches: &'a [Arc<AtomicBatch>], deadline: Instant) -> Self {
         Self {
             served: Served::default(),
+            may_move: false,
+            has_found_contention: false,
+            earlier_versions: HashMap::new(),
             executor,
             first: &batches[0],
             batches,
@@ -115,7 +124,6 @@ impl<'a> Execution<'a> {
             meter: Meter::new(executor.working_memory()),
             large: None,
             reservation: None,
-            has_turn: false,
             lister: Lister::default(),
             losses: Losses::default(),
             was_read_only: false,
@@ -133,24 +141,13 @@ impl<'a> Execution<'a> {
         }
     }
 
-    /// Takes over a `reservation`, which has the keys that other nodes keep writing.
-    pub fn use_turn(&mut self, reservation: KeyReservation) {
-        self.reservation = Some(reservation);
-        self.has_turn = true;
-    }
-
-    /// Like [`Self::reserve_keys`], for a new execution that works for `holder` and has its priority.
-    pub fn reserve_keys_for(&mut self, holder: Holder) {
-        self.reservation =
-            Some(self.executor.gateway().reservation(&self.first.call, self.started).ahead_of(holder));
-    }
-
     /// Returns whether another writer has made an attempt fail, and keys had to be reserved.
     pub fn has_conflicted(&self) -> bool {
         self.losses.conflicts > 0 && self.reservation.is_some()
     }
 
-    /// Returns the outcomes of the first batches, of which there is at least one. The others had no effect.
+    /// Returns the outcomes of the first batches, of which there is at least one unless [`Self::may_move`].
+    /// The others had no effect.
     pub async fn finish(&mut self) -> Vec<BatchOutcome> {
         let mut outcomes = self.attempt_until_decided().await;
         // The queue and the reservation still hold back later writers, whose messages must follow these.
@@ -163,7 +160,7 @@ impl<'a> Execution<'a> {
             let started = Instant::now();
             match Box::pin(self.attempt()).await {
                 Ok(Some(outcomes)) => return outcomes,
-                Ok(None) => match next_step(self.losses, &self.conflict(started)) {
+                Ok(None) => match self.step_after_conflict(started) {
                     Step::TimeOut => break self.timeout_error(),
                     Step::Halve => {
                         self.halve();
@@ -199,7 +196,6 @@ impl<'a> Execution<'a> {
         // The request that runs now may be waiting for what this one holds.
         self.served.reset();
         self.reservation = None;
-        self.has_turn = false;
         self.meter = Meter::new(self.executor.working_memory());
         self.replace_overlay(self.overlay.cleared());
         self.meter = self.executor.admit_large_request(&self.first.call).await?;
@@ -218,6 +214,14 @@ impl<'a> Execution<'a> {
         !self.served.is_empty()
             && !error.is_outcome_unknown()
             && (self.served.needs_other_keys() || is_worth_splitting(error, attempt_started))
+    }
+
+    fn step_after_conflict(&mut self, attempt_started: Instant) -> Step {
+        self.executor.count(Work::Conflict);
+        if batch::may_write(self.batches) {
+            self.earlier_versions = self.overlay.observed_versions().take(CONTENDED_KEYS_MAX).collect();
+        }
+        next_step(self.losses, &self.conflict(attempt_started))
     }
 
     /// Describes the attempt that has just conflicted.
@@ -338,6 +342,9 @@ impl<'a> Execution<'a> {
 
     async fn run_and_commit(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
         let Some(outcomes) = self.run().await? else { return Ok(None) };
+        if outcomes.is_empty() {
+            return Ok(Some(outcomes));
+        }
         self.batches = &self.batches[..outcomes.len()];
         self.served.begin_commit();
         let result = self.commit(&outcomes).await;
@@ -345,22 +352,12 @@ impl<'a> Execution<'a> {
         Ok(result?.then_some(outcomes))
     }
 
-    /// Asks for the keys and pages that the first run is likely to need, and chooses how it guesses others.
+    /// Asks for the keys that the first run is likely to need, and chooses how it guesses others.
     fn prepare_overlay(&mut self) {
-        // A single batch would fail if the pages have grown beyond the limit of a load.
-        let prefetches_pages = self.losses.conflicts == 0 && self.has_turn && self.batches.len() > 1;
-        let needs_key = |action: &Action| action.request.command.is_read_modify_write();
-        let keys = if prefetches_pages && batch::actions(self.batches).all(needs_key) {
-            batch::stored_keys(self.batches, |_| true)
-        } else {
-            batch::stored_keys(self.batches, |action| action.script.is_some())
-        };
+        let keys = batch::stored_keys(self.batches, |action| action.script.is_some());
         self.overlay.prefetch_stored(keys, Need::Value);
         if self.losses.conflicts == 0 && self.has_undeclared_writer() {
             self.overlay.use_hints(self.first.call.caller.account());
-        }
-        if prefetches_pages {
-            self.overlay.prefetch_hinted_pages();
         }
     }
 
@@ -370,7 +367,7 @@ impl<'a> Execution<'a> {
     }
 
     /// Loads keys and runs the batches until a run is complete and its guesses are right. Returns `None` if
-    /// the attempt must be aborted.
+    /// the attempt must be aborted, and no outcomes if the batches move to another node.
     async fn run(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
         self.prepare_overlay();
         let mut deadline = Instant::now() + TIMEOUT_DEFAULT;
@@ -390,6 +387,12 @@ impl<'a> Execution<'a> {
                     self.replace_overlay(self.overlay.without_guesses());
                 }
                 Err(error) => return Err(error),
+            }
+            if take(&mut self.has_found_contention)
+                && self.may_move
+                && self.executor.route(self.batches).is_some()
+            {
+                return Ok(Some(Vec::new()));
             }
             if has_found_keys {
                 self.round_time = run_started.as_ref().map(Instant::elapsed);
@@ -412,6 +415,9 @@ impl<'a> Execution<'a> {
                 && matches!(self.commit(&[]).await, Ok(true))
             {
                 self.overlay.mark_validated();
+            }
+            if self.runs > 0 {
+                self.executor.count(Work::Rerun);
             }
             self.runs += 1;
             if self.runs > SHARED_RUNS_MAX {
@@ -498,8 +504,8 @@ impl<'a> Execution<'a> {
         let keys = missing.iter().filter(|(_, need)| !matches!(need, Need::Page(_)));
         let keys: Vec<Bytes> = keys.map(|(key, _)| key.clone()).collect();
         let key_count = keys.len();
-        let is_reserved = key_count == 0 || (self.has_turn && self.losses.conflicts == 0);
-        if let Some(reservation) = self.reservation.as_mut().filter(|_| !is_reserved)
+        executor.count(Work::Load);
+        if let Some(reservation) = self.reservation.as_mut().filter(|_| key_count > 0)
             && self.large.as_mut().is_none_or(|large| large.should_reserve(&keys, self.losses.conflicts))
         {
             reservation.acquire(keys, self.deadline).await;
@@ -535,10 +541,13 @@ impl<'a> Execution<'a> {
     /// Adds the results of one atomic read to the overlay, and returns the size of the values that it keeps.
     fn add(&mut self, mut gets: Vec<((Bytes, Need), Reply)>) -> Result<usize, Error> {
         self.overlay.apply_forecast(gets.iter_mut().map(|(_, reply)| reply), self.executor.now_ms());
-        // The commit itself serves the blocked clients of this node.
-        let node = self.executor.gateway().node().get();
-        for (_, reply) in gets.iter_mut().filter(|(_, reply)| reply.polling_node == node) {
-            reply.polling_node = 0;
+        for ((key, _), reply) in &gets {
+            let version = reply.value.as_ref().map_or(0, |_| reply.version);
+            let has_changed = self.earlier_versions.remove(key).is_some_and(|earlier| earlier != version);
+            if has_changed || reply.polling_node != 0 {
+                self.executor.forwarding().mark(key, reply.polling_node);
+                self.has_found_contention = true;
+            }
         }
         let bytes = self.overlay.load(gets)?;
         self.count_memory(bytes);
@@ -585,7 +594,7 @@ impl<'a> Execution<'a> {
         {
             self.overlay.mark_consuming_puts(&mut txn);
         }
-        if self.has_turn || self.has_undeclared_writer() {
+        if self.has_undeclared_writer() {
             self.overlay.record_hints(&txn, self.first.call.caller.account());
         }
         self.executor.commit(self.call(), txn).await

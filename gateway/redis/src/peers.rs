@@ -15,15 +15,18 @@ use flotilla_proto::redis_v1::redis_service_client::RedisServiceClient;
 use flotilla_proto::redis_v1::redis_service_server::RedisService;
 use flotilla_proto::redis_v1::{
     ClientAction, ClientsRequest, ClientsResponse, CountRequest, CountResponse, DeliverRequest,
-    DeliverResponse, Namespace,
+    DeliverResponse, ForwardRequest, ForwardResponse, Namespace,
 };
+use flotilla_server::auth::Caller;
+use flotilla_server::quota::ClientQuota;
 use flotilla_types::limits::{KEY_BYTES_MAX, MESSAGE_BYTES_MAX};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::RedisServer;
+use crate::forwarding::receiver;
 use crate::server::client;
 use crate::value::Value;
 
@@ -72,6 +75,12 @@ impl Peers {
         let service =
             self.gateway.env().network.connect(&registry.node(node)?.address, ConnectionClass::Client);
         Some(Peer::new(service.ok()?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// Returns when a slow transfer from or to `node` last advanced.
+    pub fn last_progress(&self, node: u64) -> Option<Instant> {
+        let registry = self.gateway.topology().registry;
+        self.gateway.env().network.last_progress(&registry.node(node)?.address, ConnectionClass::Client)
     }
 
     /// Makes one `call` to `node`, which fails after `limit`.
@@ -153,6 +162,17 @@ impl Peers {
 
 #[tonic::async_trait]
 impl RedisService for RedisServer {
+    type ForwardStream = futures::channel::mpsc::UnboundedReceiver<Result<ForwardResponse, Status>>;
+
+    async fn forward(
+        &self,
+        request: Request<Streaming<ForwardRequest>>,
+    ) -> Result<Response<Self::ForwardStream>, Status> {
+        let sender = Caller::of(&request)?;
+        let quota = ClientQuota::of(&request)?;
+        Ok(Response::new(receiver::serve(&self.server, sender, quota, request.into_inner())))
+    }
+
     async fn deliver(&self, request: Request<DeliverRequest>) -> Result<Response<DeliverResponse>, Status> {
         if request.get_ref().messages.iter().any(|message| message.channel.len() > KEY_BYTES_MAX) {
             return Err(Status::invalid_argument(format!("a channel may have up to {KEY_BYTES_MAX} bytes")));

@@ -59,6 +59,11 @@ fn encode_redis(page: &mut Page<'_>, redis: &RedisMetrics) -> fmt::Result {
         "Subscribers that this node has disconnected because they would have missed a message.",
         redis.disconnected_subscribers(),
     )?;
+    page.counters(
+        "flotilla_redis_steps_total",
+        "Loads, conflicts, reruns and forwards that Redis requests have needed on this node.",
+        redis.steps().map(|(step, count)| (label("step", step), count)),
+    )?;
     page.gauge("flotilla_redis_connections", "Open connections of Redis clients.", redis.connections())?;
     page.counters(
         "flotilla_redis_commands_total",

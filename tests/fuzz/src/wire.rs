@@ -151,6 +151,8 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<redis_v1::CountResponse>(),
     message_kind::<redis_v1::ClientsRequest>(),
     message_kind::<redis_v1::ClientsResponse>(),
+    message_kind::<redis_v1::ForwardRequest>(),
+    message_kind::<redis_v1::ForwardResponse>(),
     message_kind::<monitor_v1::GetActivityRequest>(),
     message_kind::<monitor_v1::GetActivityResponse>(),
     message_kind::<monitor_v1::GetDiagnosticsRequest>(),

@@ -5,15 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::Reserver;
-use flotilla_proto::kv_v1::{Holder, PollKeyRequest};
+use flotilla_proto::kv_v1::PollKeyRequest;
 use flotilla_types::shares::Account;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::served::Turn;
-use super::{Attempt, End, KeyState, Served, State, Type};
-use crate::batch::{self, AtomicBatch};
+use super::served::WakeUp;
+use super::{Attempt, KeyState, Served, State};
+use crate::batch::AtomicBatch;
 use crate::executor::Executor;
 use crate::optimistic::Execution;
 
@@ -32,27 +31,22 @@ pub(super) struct KeyTask {
     pub key: Bytes,
     pub changed: Arc<Notify>,
     pub latest: KeyState,
-    /// The type with which the key has last existed, or for which the first client waits.
-    pub kind: Type,
 }
 
 impl KeyTask {
     pub async fn run(mut self) {
         while !self.state().remove_if_empty(&self.key) {
-            // Every turn begins with a poll, which the leader answers at once if it has no version.
+            // The leader answers a poll without a version at once.
             let version = (!self.has_ready_client()).then_some(self.latest.version);
-            let since_ms = self.oldest_writer_ms();
-            let reserver = self.executor.gateway().poller(self.account, since_ms.unwrap_or_default());
-            let holder = since_ms.map(|_| reserver.holder());
+            let has_writer = self.has_writer();
             let polled = tokio::select! {
                 biased;
-                polled = Box::pin(self.poll(&reserver, version, holder)) => polled,
-                () = self.needs_another_poll(version, holder) => None,
+                polled = Box::pin(self.poll(version, has_writer)) => polled,
+                () = self.needs_another_poll(version, has_writer) => None,
             };
             if let Some(polled) = polled {
                 self.latest = polled;
-                self.kind = polled.kind.unwrap_or(self.kind);
-                Box::pin(self.take_turn(holder)).await;
+                Box::pin(self.serve()).await;
             }
         }
     }
@@ -62,93 +56,70 @@ impl KeyTask {
     }
 
     fn has_ready_client(&self) -> bool {
-        self.state().next_ready(&self.key, self.latest, 0, |_, _| None).is_some()
+        self.state().next_ready(&self.key, self.latest, 0, |_, _, _| None).is_some()
     }
 
-    /// Returns when the oldest client blocked that may take an element. One that waits for another type
-    /// counts last, or its node would always go first.
-    fn oldest_writer_ms(&self) -> Option<u64> {
-        let state = self.state();
-        let mut writers = state.queues.get(&self.key)?.by_ticket.values().filter(|entry| entry.may_write);
-        let oldest = writers.clone().find(|entry| entry.kind == self.kind).or_else(|| writers.next())?;
-        Some(state.waiters.get(&oldest.client)?.since_ms)
+    /// Returns whether a client may take an element.
+    fn has_writer(&self) -> bool {
+        self.state()
+            .queues
+            .get(&self.key)
+            .is_some_and(|queue| queue.by_ticket.values().any(|it| it.may_write))
     }
 
     /// Waits until a poll with these arguments no longer suits the queue.
-    async fn needs_another_poll(&self, version: Option<u64>, holder: Option<Holder>) {
+    async fn needs_another_poll(&self, version: Option<u64>, has_writer: bool) {
         loop {
             self.changed.notified().await;
             let is_empty = self.state().queues.get(&self.key).is_none_or(|queue| queue.by_ticket.is_empty());
-            let is_shared = self.state().is_shared(&self.key);
-            // The node must not keep the place of a client that has left.
-            let has_wrong_holder = (holder.is_none() || is_shared)
-                && holder.map(|holder| holder.time_ms) != self.oldest_writer_ms();
-            if is_empty || has_wrong_holder || (version.is_some() && self.has_ready_client()) {
+            if is_empty
+                || (!has_writer && self.has_writer())
+                || (version.is_some() && self.has_ready_client())
+            {
                 return;
             }
         }
     }
 
     /// Polls the leader once. Returns the state of the key if it does not have `version`.
-    async fn poll(
-        &self,
-        reserver: &Reserver,
-        version: Option<u64>,
-        holder: Option<Holder>,
-    ) -> Option<KeyState> {
+    async fn poll(&self, version: Option<u64>, has_writer: bool) -> Option<KeyState> {
+        let gateway = self.executor.gateway();
         let keys = u32::try_from(self.state().queues.len()).unwrap_or(u32::MAX);
-        let is_shared = self.state().is_shared(&self.key);
-        let node = self.executor.gateway().node().0;
-        let request =
-            PollKeyRequest { key: self.key.clone(), version, holder, node, is_shared, ..Default::default() };
+        let node = if has_writer { gateway.node().get() } else { 0 };
+        let request = PollKeyRequest { key: self.key.clone(), version, node, ..PollKeyRequest::default() };
         let started = Instant::now();
-        if let Some(response) = reserver.poll_key(request, POLL_WAIT_MIN.max(POLL_WAIT_PER_KEY * keys)).await
-        {
-            self.state().queues.get_mut(&self.key)?.is_shared = response.is_shared;
-            if Some(response.version) != version {
-                let kind = (response.version != 0).then(|| response.value_type());
-                return Some(KeyState { version: response.version, kind, is_drained: false });
-            }
-            if response.is_shared != is_shared {
-                return None;
-            }
+        let response =
+            gateway.poll_key(self.account, request, POLL_WAIT_MIN.max(POLL_WAIT_PER_KEY * keys)).await;
+        if let Some(response) = response.filter(|response| Some(response.version) != version) {
+            let kind = (response.version != 0).then(|| response.value_type());
+            return Some(KeyState { version: response.version, kind, is_drained: false });
         }
         sleep(IDLE_POLL_TIME_MIN.saturating_sub(started.elapsed())).await;
         None
     }
 
     /// Executes the command of the oldest client, whose commit also serves the others, until none is ready.
-    /// This bypasses group commit, because the commit in flight there may be waiting for `holder`.
-    async fn take_turn(&mut self, holder: Option<Holder>) {
+    async fn serve(&mut self) {
         let ticket_max = self.state().last_ticket;
-        while let Some((client, batch)) = self.start_attempt(ticket_max) {
+        while let Some((ticket, batch)) = self.start_attempt(ticket_max) {
             let mut execution =
                 Execution::new(&self.executor, slice::from_ref(&batch), batch.call.deadline());
-            let turn = Turn { key: self.key.clone(), state: self.latest, client };
-            execution.served = Served::new(&self.executor, Some(turn));
-            if let Some(holder) = holder {
-                execution.reserve_keys_for(holder);
-            }
-            let outcome = execution.finish().await.remove(0);
-            let end = match Attempt::of(&batch, outcome) {
-                Attempt::Ended(mut reply) => {
-                    reply.iter_mut().for_each(|reply| batch::track(reply, &batch.call.quota));
-                    Some(End::Reply(reply))
-                }
+            let wake_up = WakeUp { key: self.key.clone(), state: self.latest, ticket };
+            execution.served = Served::new(&self.executor, Some(wake_up));
+            let outcome = match Attempt::of(&batch, execution.finish().await.remove(0)) {
+                Attempt::Ended(outcome) => Some(outcome),
                 Attempt::Blocked(_) => None,
             };
-            self.latest.is_drained |= end.is_none() || execution.served.has_drained_key();
-            self.state().release(client, end);
+            self.latest.is_drained |= outcome.is_none() || execution.served.has_drained_key();
+            self.state().release(ticket, outcome);
         }
     }
 
     fn start_attempt(&self, ticket_max: u64) -> Option<(u64, Arc<AtomicBatch>)> {
         let mut state = self.state();
-        let (ticket, client) = state.next_ready(&self.key, self.latest, 0, |_, _| None)?;
-        if ticket > ticket_max {
-            return None;
-        }
+        let ticket =
+            state.next_ready(&self.key, self.latest, 0, |_, _, _| None).filter(|it| *it <= ticket_max)?;
         state.mark_seen(&self.key, ticket, self.latest.version);
-        Some((client, state.start_attempt(client, &self.key)?))
+        Some((ticket, state.start_attempt(ticket, &self.key)?))
     }
 }

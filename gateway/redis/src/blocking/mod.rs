@@ -4,12 +4,12 @@
 //! transaction or a script, its client then joins a queue for each of its keys. It is served in two ways:
 //!
 //! 1. A write through this node runs the waiting commands in its own commit, as Redis does. See [`served`].
-//! 2. One task for each key polls the key's leader. When the key has changed, the leader reserves it for the
-//!    node, and the task runs the waiting commands. That is the node's *turn*. See [`key_task`].
+//! 2. One task for each key polls the key's leader, and runs the waiting commands when a write through another
+//!    node has changed the key. See [`key_task`].
 //!
-//! A key is *shared* if clients of several nodes wait to take its elements. It is then served only in turns,
-//! which the leader orders by each node's oldest client. A push and a pop of a key for which another node
-//! waits do not share a commit, so that the turn comes between them.
+//! The second way is rare for a command that takes elements. It waits on the node of the key's leader, to which
+//! the writers [forward](super::forwarding) their commands too, so all nodes' clients are in one queue. Only the
+//! node of a client's connection reports it as blocked.
 //!
 //! * No wake-up is lost. A poll names the version that the task has seen last, and versions are never reused.
 //!   Any leader of any group can therefore answer it, however late it arrives.
@@ -20,26 +20,28 @@ mod key_task;
 mod served;
 
 use std::collections::BTreeMap;
-use std::mem::take;
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_gateway::{Error, Reason};
 use flotilla_types::mutants::{self, Mutant};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use self::key_task::KeyTask;
 pub(crate) use self::served::Served;
 use super::arguments::{is, parse_double};
-use super::batch::{self, AtomicBatch, BatchOutcome};
+use super::batch::{AtomicBatch, BatchOutcome};
 use super::command::{Flags, Request};
 use super::connection_state::ConnectionState;
 use super::dispatch::ReplyForm;
 use super::error::{self, OutcomeUnknown};
 use super::executor::Executor;
+use super::group_commit::Place;
 use super::overlay::{Overlay, Type};
 use super::parser::parse_integer;
 use super::value::Value;
@@ -48,6 +50,8 @@ use super::value::Value;
 const KEYS_MAX: usize = 1024;
 /// The memory of a key's task and its poll, which counts against each connection that waits for the key.
 const KEY_TASK_BYTES: usize = 8 * 1024;
+/// How often a blocked client checks whether it belongs on another node, such as a new leader's.
+const MOVE_INTERVAL: Duration = Duration::from_secs(1);
 /// A longer timeout, or none, is replaced by this one.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
@@ -109,6 +113,14 @@ pub(super) fn may_block(request: &Request) -> bool {
         && (!command.name.starts_with("xread") || args.iter().any(|arg| is(arg, "block")))
 }
 
+/// The time of one blocking command.
+pub(crate) struct Wait {
+    /// Its timeout counts from here.
+    pub started: Instant,
+    /// Ends the wait, unless an attempt in flight has a result.
+    pub interrupted: CancellationToken,
+}
+
 /// Runs a blocking command until it has a result or times out.
 ///
 /// # Errors
@@ -119,48 +131,132 @@ pub(super) async fn run(
     request: Request,
     closing: CancellationToken,
 ) -> Result<Value, OutcomeUnknown> {
-    let started = Instant::now();
     let executor = state.executor().clone();
-    let command = request.command;
-    let mut batch = Arc::new(AtomicBatch::new(state.call(), state.database(), vec![request.into()]));
-    let mut block = match attempt(&executor, &batch).await {
-        Attempt::Ended(reply) => return reply,
-        Attempt::Blocked(block) => block,
-    };
-    if block.keys.len() > KEYS_MAX {
-        let message = format!("ERR a command can wait for at most {KEYS_MAX} keys: use several connections");
-        return Ok(Value::error(message));
+    let batch = Arc::new(AtomicBatch::new(state.call(), state.database(), vec![request.into()]));
+    let wait = Wait { started: Instant::now(), interrupted: closing.child_token() };
+    let client = BlockedClient { blocking: executor.blocking(), id: state.record().id };
+    match run_anywhere(&executor, batch, &wait, &client).await {
+        Some(outcome) => ReplyForm::Single.reply(outcome),
+        None => client.unblock_reply().ok_or(OutcomeUnknown),
     }
-    if let Some(args) = block.args.take() {
-        let action = Request { command, args }.into();
-        batch = Arc::new(AtomicBatch::new(state.call(), state.database(), vec![action]));
-    }
-    let _memory = batch.call.quota.acquire_memory(block.keys.len() * KEY_TASK_BYTES);
-    let deadline = started + block.timeout.unwrap_or(TIMEOUT_MAX).min(TIMEOUT_MAX);
-    let mut waiting = executor.blocking().enter(&executor, state.record().id, batch.clone(), block);
-    let tasks = executor.gateway().env().spawner.token().clone();
-    match tasks.run_until_cancelled(waiting.wait(deadline, &closing)).await {
-        Some(End::Reply(reply)) => reply,
-        Some(End::TimedOut) if !closing.is_cancelled() => {
-            // A wake-up may be in transit, and the client takes a timeout to mean that the keys are empty.
-            match attempt(&executor, &batch).await {
-                // A key of another type does not end the wait in Redis.
-                Attempt::Ended(reply) if reply != Ok(error::wrong_type()) => reply,
-                _ => Ok(Value::NullArray),
+}
+
+/// Returns the outcome of a command of `client`, or `None` if its wait was interrupted.
+async fn run_anywhere(
+    executor: &Executor,
+    mut batch: Arc<AtomicBatch>,
+    wait: &Wait,
+    client: &BlockedClient<'_>,
+) -> Option<BatchOutcome> {
+    let mut route = executor.route(slice::from_ref(&batch));
+    loop {
+        if let Some(route) = route {
+            client.register(wait);
+            let outcome = Box::pin(executor.forward(route, slice::from_ref(&batch), Some(wait))).await.pop();
+            if outcome.is_some() || wait.interrupted.is_cancelled() {
+                return outcome;
             }
         }
-        _ => Err(OutcomeUnknown),
+        // If the other node has not kept the command, it waits here for a while.
+        let place = if route.is_some() { Place::Here } else { Place::Anywhere };
+        let mut block = match attempt(executor, place, &batch).await {
+            Some(Attempt::Ended(outcome)) => return Some(outcome),
+            Some(Attempt::Blocked(block)) => block,
+            None => {
+                route = executor.route(slice::from_ref(&batch));
+                continue;
+            }
+        };
+        batch = block.resolve(batch);
+        client.register(wait);
+        let stays = place == Place::Here || wait.interrupted.is_cancelled();
+        if stays || executor.forwarding().route_of_blocked(&batch).is_none() {
+            let outcome = wait_here(executor, &batch, block, wait).await;
+            if outcome.is_some() || wait.interrupted.is_cancelled() {
+                return outcome;
+            }
+        }
+        route = executor.forwarding().route_of_blocked(&batch);
     }
+}
+
+/// Runs the blocking command of another node's client. Returns `None`, without any effect, if the wait is
+/// interrupted or belongs on another node.
+pub(super) async fn run_forwarded(
+    executor: &Executor,
+    batch: Arc<AtomicBatch>,
+    wait: &Wait,
+) -> Option<BatchOutcome> {
+    match attempt(executor, Place::Here, &batch).await? {
+        Attempt::Ended(outcome) => Some(outcome),
+        Attempt::Blocked(mut block) => wait_here(executor, &block.resolve(batch), block, wait).await,
+    }
+}
+
+impl Block {
+    /// Returns the form of `batch` for its later attempts.
+    fn resolve(&mut self, batch: Arc<AtomicBatch>) -> Arc<AtomicBatch> {
+        let Some(args) = self.args.take() else { return batch };
+        let action = Request { command: batch.actions[0].request.command, args }.into();
+        Arc::new(AtomicBatch::new(batch.call.clone(), batch.database, vec![action]))
+    }
+}
+
+/// Waits in this node's queues. Returns `None` if the wait is interrupted or belongs on another node.
+async fn wait_here(
+    executor: &Executor,
+    batch: &Arc<AtomicBatch>,
+    block: Block,
+    wait: &Wait,
+) -> Option<BatchOutcome> {
+    if block.keys.len() > KEYS_MAX {
+        let message = format!("ERR a command can wait for at most {KEYS_MAX} keys: use several connections");
+        return Some(BatchOutcome::Aborted(Value::error(message)));
+    }
+    let _memory = batch.call.quota.acquire_memory(block.keys.len() * KEY_TASK_BYTES);
+    let deadline = wait.started + block.timeout.unwrap_or(TIMEOUT_MAX).min(TIMEOUT_MAX);
+    let belongs_elsewhere = async {
+        loop {
+            sleep(MOVE_INTERVAL).await;
+            if executor.forwarding().route_of_blocked(batch).is_some() {
+                return;
+            }
+        }
+    };
+    let interruption = async {
+        tokio::select! {
+            biased;
+            () = wait.interrupted.cancelled() => {}
+            () = sleep_until(deadline) => {}
+            () = belongs_elsewhere => {}
+        }
+    };
+    let mut waiting = executor.blocking().enter(executor, batch.clone(), block);
+    let tasks = executor.gateway().env().spawner.token().clone();
+    let Some(outcome) = tasks.run_until_cancelled(waiting.wait(interruption)).await else {
+        let error = Error::new(Reason::OutcomeUnknown, "the node shut down during the request");
+        return Some(BatchOutcome::Failed(error));
+    };
+    if outcome.is_some() || wait.interrupted.is_cancelled() || Instant::now() < deadline {
+        return outcome;
+    }
+    // A wake-up may be in transit, and the client takes a timeout to mean that the keys are empty.
+    Some(match attempt(executor, Place::Here, batch).await? {
+        // A key of another type does not end the wait in Redis.
+        Attempt::Ended(outcome) if outcome != BatchOutcome::Done(vec![error::wrong_type()]) => outcome,
+        _ => BatchOutcome::Done(vec![Value::NullArray]),
+    })
 }
 
 enum Attempt {
-    Ended(Result<Value, OutcomeUnknown>),
+    Ended(BatchOutcome),
     Blocked(Block),
 }
 
-async fn attempt(executor: &Executor, batch: &Arc<AtomicBatch>) -> Attempt {
-    let outcome = Box::pin(executor.execute(std::slice::from_ref(batch))).await.remove(0);
-    Attempt::of(batch, outcome)
+/// Returns `None` if `place` allows another node, and the command belongs there.
+async fn attempt(executor: &Executor, place: Place, batch: &Arc<AtomicBatch>) -> Option<Attempt> {
+    let outcome = Box::pin(executor.execute_at(place, slice::from_ref(batch))).await.pop()?;
+    Some(Attempt::of(batch, outcome))
 }
 
 impl Attempt {
@@ -168,53 +264,57 @@ impl Attempt {
         let blocked = batch.effects.lock().blocked.take();
         match (outcome, blocked) {
             (BatchOutcome::Done(_), Some(block)) => Self::Blocked(block),
-            (outcome, _) => Self::Ended(ReplyForm::Single.reply(outcome)),
+            (outcome, _) => Self::Ended(outcome),
         }
     }
 }
 
-/// Where a window runs among those that share its commit.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Position {
-    /// It may block on a shared key. Behind a write, it would overtake the clients that wait for their turns.
-    First,
-    Middle,
-    /// It may block on other keys. Before a write, it would need a turn, which conflicts with later commits.
-    Last,
+/// A client of this node. Once it is registered, it counts as blocked until this is dropped.
+struct BlockedClient<'a> {
+    blocking: &'a Blocking,
+    id: u64,
 }
 
-/// Why a client stops waiting.
-enum End {
-    Reply(Result<Value, OutcomeUnknown>),
-    TimedOut,
-    Closed,
+impl BlockedClient<'_> {
+    fn register(&self, wait: &Wait) {
+        self.blocking.0.lock().clients.entry(self.id).or_insert_with(|| (wait.interrupted.clone(), None));
+    }
+
+    fn unblock_reply(&self) -> Option<Value> {
+        self.blocking.0.lock().clients.get_mut(&self.id)?.1.take()
+    }
 }
 
-/// The blocked clients of a node. Cheap to clone. The listener bounds their number.
+impl Drop for BlockedClient<'_> {
+    fn drop(&mut self) {
+        self.blocking.0.lock().clients.remove(&self.id);
+    }
+}
+
+/// The blocked clients of a node, and those that wait in its queues. Cheap to clone. The listeners of the
+/// nodes bound their number.
 #[derive(Clone, Default)]
 pub(crate) struct Blocking(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
+    /// What interrupts each blocked client of this node, and its reply from `CLIENT UNBLOCK`, by its id.
+    clients: BTreeMap<u64, (CancellationToken, Option<Value>)>,
     last_ticket: u64,
-    /// By the id of the client.
+    /// By *ticket*, which is the position in the queues.
     waiters: BTreeMap<u64, Waiter>,
     /// Each has a task, which removes it.
     queues: BTreeMap<Bytes, Queue>,
 }
 
 struct Waiter {
-    /// Its position in the queues.
-    ticket: u64,
     keys: Vec<Bytes>,
     batch: Arc<AtomicBatch>,
-    /// The Unix time in milliseconds at which it blocked.
-    since_ms: u64,
     /// The key for which an attempt is in flight.
     attempted_key: Option<Bytes>,
-    /// How it ends if the attempt in flight finds nothing.
-    interruption: Option<End>,
-    end: oneshot::Sender<End>,
+    /// Whether it ends even if the attempt in flight finds nothing.
+    is_interrupted: bool,
+    outcome: oneshot::Sender<BatchOutcome>,
 }
 
 /// The clients that wait for one key.
@@ -223,12 +323,9 @@ struct Queue {
     by_ticket: BTreeMap<u64, QueueEntry>,
     /// Wakes the task when a client joins, leaves or ends an attempt.
     changed: Arc<Notify>,
-    /// Whether the key is shared, according to its latest poll.
-    is_shared: bool,
 }
 
 struct QueueEntry {
-    client: u64,
     kind: Type,
     may_write: bool,
     /// A version of a stream that the command has seen, or 0 if it did not exist.
@@ -238,41 +335,36 @@ struct QueueEntry {
 /// A client's place in the queues, which it leaves when this is dropped.
 struct Waiting {
     blocking: Blocking,
-    client: u64,
-    end: oneshot::Receiver<End>,
+    ticket: u64,
+    outcome: oneshot::Receiver<BatchOutcome>,
 }
 
 impl Blocking {
     /// Returns the number of blocked clients.
     pub fn count(&self) -> usize {
-        self.0.lock().waiters.len()
+        self.0.lock().clients.len()
     }
 
-    /// Returns the number of keys that they wait for.
+    /// Returns the number of keys that clients wait for in this node's queues.
     pub fn key_count(&self) -> usize {
         self.0.lock().queues.values().filter(|queue| !queue.by_ticket.is_empty()).count()
     }
 
-    pub fn position(&self, window: &[Arc<AtomicBatch>]) -> Position {
-        let mut keys = batch::stored_keys(window, |action| may_block(&action.request));
-        if keys.as_slice().is_empty() {
-            return Position::Middle;
-        }
-        let state = self.0.lock();
-        if keys.any(|key| state.is_shared(&key)) { Position::First } else { Position::Last }
-    }
-
     pub fn is_blocked(&self, client: u64) -> bool {
-        self.0.lock().waiters.contains_key(&client)
+        self.0.lock().clients.contains_key(&client)
     }
 
     /// Ends the wait of `client` with `reply`, unless an attempt in flight has a result. Returns whether the
     /// client was blocked.
     pub fn unblock(&self, client: u64, reply: Value) -> bool {
-        self.0.lock().interrupt(client, End::Reply(Ok(reply)))
+        let mut state = self.0.lock();
+        let Some((interrupted, unblock_reply)) = state.clients.get_mut(&client) else { return false };
+        unblock_reply.get_or_insert(reply);
+        interrupted.cancel();
+        true
     }
 
-    fn enter(&self, executor: &Executor, client: u64, batch: Arc<AtomicBatch>, block: Block) -> Waiting {
+    fn enter(&self, executor: &Executor, batch: Arc<AtomicBatch>, block: Block) -> Waiting {
         let Block { keys, kind, .. } = block;
         let account = batch.call.caller.account();
         let may_write = batch.actions[0].request.command.may_write();
@@ -292,88 +384,87 @@ impl Blocking {
                         kind: seen.map(|_| kind),
                         is_drained: true,
                     },
-                    kind,
                 };
                 executor.gateway().env().spawner.spawn(task.run());
                 queue
             });
-            queue.by_ticket.insert(ticket, QueueEntry { client, kind, may_write, seen: *seen });
+            queue.by_ticket.insert(ticket, QueueEntry { kind, may_write, seen: *seen });
             queue.changed.notify_one();
         }
-        let (end, receiver) = oneshot::channel();
+        let (outcome, receiver) = oneshot::channel();
         let keys = keys.into_iter().map(|(key, _)| key).collect();
-        let since_ms = executor.now_ms();
-        let waiter = Waiter { ticket, keys, batch, since_ms, attempted_key: None, interruption: None, end };
-        state.waiters.insert(client, waiter);
-        Waiting { blocking: self.clone(), client, end: receiver }
+        state
+            .waiters
+            .insert(ticket, Waiter { keys, batch, attempted_key: None, is_interrupted: false, outcome });
+        Waiting { blocking: self.clone(), ticket, outcome: receiver }
     }
 }
 
 impl Waiting {
-    async fn wait(&mut self, deadline: Instant, closing: &CancellationToken) -> End {
-        let interruption = tokio::select! {
+    /// Returns the outcome, or `None` after `interruption` once no attempt is in flight.
+    async fn wait(&mut self, interruption: impl Future<Output = ()>) -> Option<BatchOutcome> {
+        tokio::select! {
             biased;
-            end = &mut self.end => return end.unwrap_or(End::Closed),
-            () = closing.cancelled() => End::Closed,
-            () = sleep_until(deadline) => End::TimedOut,
-        };
-        self.blocking.0.lock().interrupt(self.client, interruption);
-        (&mut self.end).await.unwrap_or(End::Closed)
+            outcome = &mut self.outcome => return outcome.ok(),
+            () = interruption => self.blocking.0.lock().interrupt(self.ticket),
+        }
+        (&mut self.outcome).await.ok()
     }
 }
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        self.blocking.0.lock().interrupt(self.client, End::Closed);
+        self.blocking.0.lock().interrupt(self.ticket);
     }
 }
 
 impl State {
-    /// Ends the wait of `client` once it has no attempt in flight. Returns whether it was waiting.
-    fn interrupt(&mut self, client: u64, end: End) -> bool {
-        let Some(waiter) = self.waiters.get_mut(&client) else { return false };
-        waiter.interruption.get_or_insert(end);
+    /// Ends a wait once it has no attempt in flight.
+    fn interrupt(&mut self, ticket: u64) {
+        let Some(waiter) = self.waiters.get_mut(&ticket) else { return };
+        waiter.is_interrupted = true;
         if waiter.attempted_key.is_none() || mutants::is_injected(Mutant::TimeoutDropsPop) {
-            self.release(client, None);
+            self.release(ticket, None);
         }
-        true
     }
 
-    /// Ends the wait of `client` with `result` or its interruption. With neither, it may be attempted again.
-    fn release(&mut self, client: u64, result: Option<End>) {
-        let Some(waiter) = self.waiters.get_mut(&client) else { return };
+    /// Ends a wait that has an `outcome` or is interrupted. Any other may be attempted again.
+    fn release(&mut self, ticket: u64, outcome: Option<BatchOutcome>) {
+        let Some(waiter) = self.waiters.get_mut(&ticket) else { return };
         waiter.attempted_key = None;
-        let end = result.or(take(&mut waiter.interruption));
+        let ends = outcome.is_some() || waiter.is_interrupted;
         for key in &waiter.keys {
             let Some(queue) = self.queues.get_mut(key) else { continue };
-            if end.is_some() {
-                queue.by_ticket.remove(&waiter.ticket);
+            if ends {
+                queue.by_ticket.remove(&ticket);
             }
             queue.changed.notify_one();
         }
-        if let Some(end) = end
-            && let Some(waiter) = self.waiters.remove(&client)
+        if ends
+            && let Some(waiter) = self.waiters.remove(&ticket)
+            && let Some(mut outcome) = outcome
         {
+            outcome.track(&waiter.batch.call.quota);
             // The connection may have been killed.
-            let _ = waiter.end.send(end);
+            let _ = waiter.outcome.send(outcome);
         }
     }
 
-    /// Returns the ticket and the id of the oldest client from `first_ticket` on for which `key` may have a
-    /// result. `decide` may accept or skip a client. Otherwise one that is in flight for another key is
-    /// skipped, and no client overtakes one that is in flight for this key.
+    /// Returns the ticket of the oldest client from `first_ticket` on for which `key` may have a result.
+    /// `decide` may accept or skip a client. Otherwise one that is in flight for another key is skipped, and
+    /// no client overtakes one that is in flight for this key.
     fn next_ready(
         &self,
         key: &Bytes,
         state: KeyState,
         first_ticket: u64,
-        decide: impl Fn(&QueueEntry, &Waiter) -> Option<bool>,
-    ) -> Option<(u64, u64)> {
+        decide: impl Fn(u64, &QueueEntry, &Waiter) -> Option<bool>,
+    ) -> Option<u64> {
         let entries = self.queues.get(key)?.by_ticket.range(first_ticket..);
         for (ticket, entry) in entries.filter(|(_, entry)| entry.is_ready(state)) {
-            let waiter = self.waiters.get(&entry.client)?;
-            match (decide(entry, waiter), &waiter.attempted_key) {
-                (Some(true), _) | (None, None) => return Some((*ticket, entry.client)),
+            let waiter = self.waiters.get(ticket)?;
+            match (decide(*ticket, entry, waiter), &waiter.attempted_key) {
+                (Some(true), _) | (None, None) => return Some(*ticket),
                 (None, Some(attempted)) if attempted == key => return None,
                 _ => {}
             }
@@ -381,9 +472,9 @@ impl State {
         None
     }
 
-    /// Marks `client` as in flight, and returns its command.
-    fn start_attempt(&mut self, client: u64, key: &Bytes) -> Option<Arc<AtomicBatch>> {
-        let waiter = self.waiters.get_mut(&client)?;
+    /// Marks a client as in flight, and returns its command.
+    fn start_attempt(&mut self, ticket: u64, key: &Bytes) -> Option<Arc<AtomicBatch>> {
+        let waiter = self.waiters.get_mut(&ticket)?;
         waiter.attempted_key = Some(key.clone());
         Some(waiter.batch.clone())
     }
@@ -392,10 +483,6 @@ impl State {
         if let Some(entry) = self.queues.get_mut(key).and_then(|queue| queue.by_ticket.get_mut(&ticket)) {
             entry.seen = Some(version);
         }
-    }
-
-    fn is_shared(&self, key: &Bytes) -> bool {
-        self.queues.get(key).is_some_and(|queue| queue.is_shared)
     }
 
     /// Removes the queue of `key` if no client waits in it, and returns whether it did.

@@ -5,12 +5,11 @@ use std::mem::take;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_gateway::Error;
+use flotilla_gateway::{Error, Reason};
 use flotilla_types::shares::Account;
 
-use super::{Blocking, End, KEYS_MAX, KeyState, Type};
-use crate::batch::{self, AtomicBatch};
-use crate::error::OutcomeUnknown;
+use super::{Blocking, KEYS_MAX, KeyState, Type};
+use crate::batch::{AtomicBatch, BatchOutcome};
 use crate::executor::Executor;
 use crate::overlay::{Overlay, Stop};
 use crate::value::Value;
@@ -20,11 +19,11 @@ const RUN_KEYS_MAX: usize = 2 * KEYS_MAX;
 /// Frequent writes that cannot give a blocked client a result.
 const CONSUMING_COMMANDS: [&str; 2] = ["xack", "xreadgroup"];
 
-/// The execution of the command of `client` by the task of `key`.
-pub(crate) struct Turn {
+/// The execution of the command with `ticket` by the task of `key`.
+pub(crate) struct WakeUp {
     pub(super) key: Bytes,
     pub(super) state: KeyState,
-    pub(super) client: u64,
+    pub(super) ticket: u64,
 }
 
 /// The blocked clients that the latest run of an execution has attempted. They stay in flight until its
@@ -32,23 +31,23 @@ pub(crate) struct Turn {
 #[derive(Default)]
 pub(crate) struct Served {
     blocking: Option<Blocking>,
-    turn: Option<Turn>,
-    /// The command of each client, and its reply if it has a result.
+    wake_up: Option<WakeUp>,
+    /// The command of each client, and its reply if it has a result, by ticket.
     attempts: BTreeMap<u64, (Arc<AtomicBatch>, Option<Value>)>,
     /// The tickets of the clients that have found nothing.
     still_blocked: Vec<u64>,
     keys: usize,
-    /// Whether the run leaves the key of the turn without elements.
+    /// Whether the run leaves the key of the wake-up without elements.
     is_drained: bool,
     /// Whether the run has taken effect, or may have.
     may_be_committed: bool,
 }
 
 impl Served {
-    pub fn new(executor: &Executor, turn: Option<Turn>) -> Self {
+    pub fn new(executor: &Executor, wake_up: Option<WakeUp>) -> Self {
         let mut served = Self::default();
         served.blocking = Some(executor.blocking().clone());
-        served.turn = turn;
+        served.wake_up = wake_up;
         served
     }
 
@@ -66,9 +65,9 @@ impl Served {
         self.attempts.values().any(|(batch, _)| batch.actions[0].request.keys().count() > 1)
     }
 
-    /// Returns whether a commit has left the key of the turn without elements.
+    /// Returns whether a commit has left the key of the wake-up without elements.
     pub(super) fn has_drained_key(&self) -> bool {
-        self.turn.as_ref().is_some_and(|turn| turn.state.is_drained)
+        self.wake_up.as_ref().is_some_and(|wake_up| wake_up.state.is_drained)
     }
 
     /// Calls `run` for the clients of the keys that `writer` has just written, in the order of Redis: key by
@@ -79,22 +78,22 @@ impl Served {
         writer: &AtomicBatch,
         mut run: impl FnMut(&mut Overlay, &AtomicBatch) -> Result<Vec<Value>, Stop>,
     ) -> Result<(), Stop> {
-        if self.blocking.as_ref().is_none_or(|blocking| blocking.count() == 0) {
+        if self.blocking.as_ref().is_none_or(|blocking| blocking.0.lock().waiters.is_empty()) {
             return Ok(());
         }
         let account = writer.call.caller.account();
-        let mut ready: VecDeque<Bytes> = self.turn.iter().map(|turn| turn.key.clone()).collect();
+        let mut ready: VecDeque<Bytes> = self.wake_up.iter().map(|wake_up| wake_up.key.clone()).collect();
         ready.extend(take_ready_keys(overlay, writer));
         while let Some(key) = ready.pop_front() {
             let mut first_ticket = 0;
             while let Some(state) = self.state_of(overlay, &key)
-                && let Some((ticket, client, batch)) = self.start_attempt(&key, state, first_ticket, account)
+                && let Some((ticket, batch)) = self.start_attempt(&key, state, first_ticket, account)
             {
                 first_ticket = ticket + 1;
                 let reply = run(overlay, &batch)?.pop();
                 if batch.effects.lock().blocked.take().is_none() {
                     ready.extend(take_ready_keys(overlay, &batch).filter(|written| *written != key));
-                    self.attempts.insert(client, (batch, reply));
+                    self.attempts.insert(ticket, (batch, reply));
                 } else if state.kind == Some(Type::Stream) {
                     self.still_blocked.push(ticket);
                 } else {
@@ -103,44 +102,41 @@ impl Served {
             }
         }
         self.is_drained =
-            self.turn.as_ref().is_some_and(|turn| overlay.written_type(&turn.key) == Some(None));
+            self.wake_up.as_ref().is_some_and(|wake_up| overlay.written_type(&wake_up.key) == Some(None));
         Ok(())
     }
 
     /// Returns the state of `key` if it is a collection whose clients this run may serve.
     fn state_of(&self, overlay: &Overlay, key: &Bytes) -> Option<KeyState> {
-        let mut state = match &self.turn {
-            Some(turn) if turn.key == *key => turn.state,
-            // The clients of the other nodes would starve.
-            _ if overlay.polled_elsewhere.contains(key) => return None,
-            _ if self.blocking.as_ref()?.0.lock().is_shared(key) => return None,
+        let mut state = match &self.wake_up {
+            Some(wake_up) if wake_up.key == *key => wake_up.state,
             _ => KeyState { version: u64::MAX, kind: None, is_drained: false },
         };
         state.kind = overlay.written_type(key).unwrap_or(state.kind);
         (state.kind.is_some() && !self.is_full()).then_some(state)
     }
 
-    /// Returns the ticket, the id and the command of the next client.
+    /// Returns the ticket and the command of the next client.
     fn start_attempt(
         &mut self,
         key: &Bytes,
         key_state: KeyState,
         first_ticket: u64,
         account: Account,
-    ) -> Option<(u64, u64, Arc<AtomicBatch>)> {
+    ) -> Option<(u64, Arc<AtomicBatch>)> {
         let mut state = self.blocking.as_ref()?.0.lock();
-        let (ticket, client) = state.next_ready(key, key_state, first_ticket, |entry, waiter| {
+        let ticket = state.next_ready(key, key_state, first_ticket, |ticket, entry, waiter| {
             // A user who only reads must not add keys to the commits of another.
             let is_other_reader = !entry.may_write && waiter.batch.call.caller.account() != account;
-            if is_other_reader || self.turn.as_ref().is_some_and(|turn| turn.client == entry.client) {
+            if is_other_reader || self.wake_up.as_ref().is_some_and(|wake_up| wake_up.ticket == ticket) {
                 return Some(false);
             }
-            self.attempts.get(&entry.client).map(|(_, reply)| reply.is_none())
+            self.attempts.get(&ticket).map(|(_, reply)| reply.is_none())
         })?;
-        let batch = state.start_attempt(client, key)?;
+        let batch = state.start_attempt(ticket, key)?;
         self.keys += batch.actions[0].request.keys().count();
-        self.attempts.insert(client, (batch.clone(), None));
-        Some((ticket, client, batch))
+        self.attempts.insert(ticket, (batch.clone(), None));
+        Some((ticket, batch))
     }
 
     pub fn begin_commit(&mut self) {
@@ -154,15 +150,14 @@ impl Served {
             && let Some(blocking) = &self.blocking
         {
             let mut state = blocking.0.lock();
-            if let Some(turn) = &mut self.turn {
-                turn.state.is_drained |= self.is_drained;
+            if let Some(wake_up) = &mut self.wake_up {
+                wake_up.state.is_drained |= self.is_drained;
                 self.still_blocked
                     .iter()
-                    .for_each(|ticket| state.mark_seen(&turn.key, *ticket, turn.state.version));
+                    .for_each(|ticket| state.mark_seen(&wake_up.key, *ticket, wake_up.state.version));
             }
-            for (client, (batch, mut reply)) in take(&mut self.attempts) {
-                reply.iter_mut().for_each(|reply| batch::track(reply, &batch.call.quota));
-                state.release(client, reply.map(|reply| End::Reply(Ok(reply))));
+            for (ticket, (_, reply)) in take(&mut self.attempts) {
+                state.release(ticket, reply.map(|reply| BatchOutcome::Done(vec![reply])));
             }
         }
     }
@@ -170,9 +165,10 @@ impl Served {
     /// Lets the clients go on waiting. One that may have taken an element is disconnected instead.
     pub fn reset(&mut self) {
         let Some(blocking) = &self.blocking else { return };
-        for (client, (_, reply)) in take(&mut self.attempts) {
+        let unknown = || BatchOutcome::Failed(Error::new(Reason::OutcomeUnknown, "the commit has not ended"));
+        for (ticket, (_, reply)) in take(&mut self.attempts) {
             let is_unknown = self.may_be_committed && reply.is_some();
-            blocking.0.lock().release(client, is_unknown.then_some(End::Reply(Err(OutcomeUnknown))));
+            blocking.0.lock().release(ticket, is_unknown.then(unknown));
         }
         self.still_blocked.clear();
         self.keys = 0;

@@ -38,15 +38,11 @@ pub(super) struct Root {
     generation: u128,
     /// The size of the tree when it was loaded.
     stored_bytes: usize,
-    /// The number of the run's batch after which it has only gained elements, or 0 until one opens it.
-    intact_since: u64,
-    /// The number of entries that the run has added to a stream, or an upper bound after a rename.
-    new_entries: usize,
 }
 
 impl Root {
     fn new(kind: Type, tree: Tree) -> Self {
-        Self { kind, tree, generation: 0, stored_bytes: 0, intact_since: 0, new_entries: 0 }
+        Self { kind, tree, generation: 0, stored_bytes: 0 }
     }
 
     /// Decodes the value of a metadata row. Returns `None` if it is corrupt.
@@ -135,9 +131,6 @@ impl Overlay {
         let exists = root.is_some();
         let mut root = root.unwrap_or_else(|| Root::new(kind, Tree::new(PAGE_BYTES)));
         root.tree.is_scattered = matches!(kind, Type::Hash | Type::Set | Type::SortedSet);
-        if root.intact_since == 0 {
-            root.intact_since = self.batches;
-        }
         Ok(Collection { overlay: self, name: name.clone(), slot: slot_of_key(&key), key, root, exists })
     }
 
@@ -165,9 +158,6 @@ impl Overlay {
                     }
                     collection.root.stored_bytes = 0;
                 }
-                // The target loses its elements, and all of these are new to its blocked clients.
-                collection.mark_taken();
-                collection.root.new_entries = collection.len();
                 Content::Collection(collection.root)
             }
         };
@@ -187,35 +177,6 @@ impl Overlay {
             Write::Expire(_) => None,
             _ => Some(None),
         }
-    }
-
-    /// Returns whether the latest batch has taken or replaced elements that an earlier one may have added,
-    /// and for which clients of another node wait. In one commit with both, those would never see them.
-    pub fn has_overtaken_other_nodes(&mut self) -> bool {
-        self.undo.iter().any(|(key, earlier)| {
-            let Some(Write::Put(Content::Collection(before), _)) = earlier else { return false };
-            let loaded = self.loaded.get(key);
-            let has_new_elements = match before.kind {
-                Type::Stream => before.new_entries > 0,
-                // A key that has elements already has woken the polls.
-                Type::List | Type::SortedSet => {
-                    loaded.and_then(|it| it.metadata).is_none_or(|it| it.kind != before.kind)
-                }
-                _ => false,
-            };
-            let has_taken_elements = match self.writes.get(key) {
-                Some(Write::Put(Content::Collection(after), _)) => after.intact_since != before.intact_since,
-                _ => true,
-            };
-            if !has_new_elements || !has_taken_elements {
-                return false;
-            }
-            if loaded.is_none() {
-                // The target of a `RENAME` is written without being read.
-                self.missing.entry(key.clone()).or_insert(Need::Metadata);
-            }
-            self.polled_elsewhere.contains(key)
-        })
     }
 
     pub fn has_missing_pages(&self) -> bool {
@@ -267,21 +228,6 @@ impl Collection<'_> {
         &self.root.tree
     }
 
-    /// Returns the number of entries that the run has added to a stream, including any that it has removed.
-    pub fn new_entries(&self) -> usize {
-        self.root.new_entries
-    }
-
-    /// Records, with the next write, that a stream has gained an entry.
-    pub fn count_new_entry(&mut self) {
-        self.root.new_entries += 1;
-    }
-
-    /// Records, with the next write, that the batch takes elements that a blocked client could have received.
-    pub fn mark_taken(&mut self) {
-        self.root.intact_since = self.overlay.batches;
-    }
-
     /// Records that the batch [consumes](super::Consumption) data.
     pub fn mark_consumed(&mut self) {
         self.overlay.consumption.by_batch = true;
@@ -326,9 +272,6 @@ impl Collection<'_> {
         let length = self.len();
         let result = self.run(operation);
         // The tree of a stream also holds its groups, so its length says nothing.
-        if self.root.kind != Type::Stream && self.len() <= length {
-            self.mark_taken();
-        }
         if self.root.kind != Type::Stream && self.len() < length {
             self.mark_consumed();
         }

@@ -200,8 +200,6 @@ pub(super) struct Overlay {
     written_pages: usize,
     /// The collections that were empty at some time during the current command.
     emptied: HashSet<Bytes>,
-    /// The loaded keys for which another node has blocked clients that take elements.
-    pub polled_elsewhere: HashSet<Bytes>,
     /// The keys that the current batch has written, with their writes before that batch.
     undo: HashMap<Bytes, Option<Write>>,
     /// Whether the current batch has read a TTL that an earlier one has set, and that counts from the commit.
@@ -652,6 +650,12 @@ impl Overlay {
         self.loaded.keys()
     }
 
+    /// Returns the observed keys with their loaded versions, which are 0 for those that do not exist.
+    pub fn observed_versions(&self) -> impl Iterator<Item = (Bytes, u64)> {
+        let version = |loaded: &Loaded| loaded.metadata.map_or(0, |_| loaded.version);
+        self.observed.keys().filter_map(move |key| Some((key.clone(), version(self.loaded.get(key)?))))
+    }
+
     pub fn written_keys(&self) -> impl Iterator<Item = &Bytes> {
         self.writes.keys()
     }
@@ -807,10 +811,6 @@ impl Overlay {
                 continue;
             }
             self.validated.clear();
-            if reply.polling_node != 0 {
-                self.is_run_valid &= !self.has_written(&key);
-                self.polled_elsewhere.insert(key.clone());
-            }
             let kind = reply.value_type();
             let expiry = Expiry::stored(reply.expires_at_ms, reply.ttl_ms);
             let metadata = reply.value.as_ref().map(|value| Metadata { kind, length: value.len(), expiry });

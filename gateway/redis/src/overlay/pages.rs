@@ -62,12 +62,6 @@ impl PageSet {
         Self { cache: self.cache.clone(), missing, lost, ..Self::default() }
     }
 
-    /// Adds pages to the first load, whichever stamps they have.
-    pub fn prefetch(&mut self, keys: Vec<Bytes>) {
-        let count = PREFETCH_PAGES_MAX.saturating_sub(self.missing.len());
-        self.missing.extend(keys.into_iter().take(count).map(|key| (key, None)));
-    }
-
     /// Returns the memory of the pages that are held or asked for.
     pub fn bytes(&self) -> usize {
         self.held_bytes.saturating_add(self.missing_bytes)

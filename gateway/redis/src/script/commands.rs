@@ -5,10 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_env::pausable_process::Process;
 use flotilla_gateway::Error;
+use flotilla_server::auth::Caller;
 use futures::future::BoxFuture;
 
 use super::cache::{Cache, Origin};
-use super::{Mode, NamedBy};
+use super::{Mode, NamedBy, Scripts};
 use crate::command::{Command, Flags, Handler, Keys, Script};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
@@ -19,10 +20,16 @@ const READ_ONLY: Flags = Flags::NOSCRIPT.union(Flags::READONLY);
 
 /// The commands of this module.
 pub(crate) const COMMANDS: &[Command] = &[
-    eval_command("eval", Flags::NOSCRIPT, |state, args| eval(state, args, NamedBy::Text, Mode::ReadWrite)),
-    eval_command("eval_ro", READ_ONLY, |state, args| eval(state, args, NamedBy::Text, Mode::ReadOnly)),
-    eval_command("evalsha", Flags::NOSCRIPT, |state, args| eval(state, args, NamedBy::Sha, Mode::ReadWrite)),
-    eval_command("evalsha_ro", READ_ONLY, |state, args| eval(state, args, NamedBy::Sha, Mode::ReadOnly)),
+    eval_command("eval", Flags::NOSCRIPT, |it, user, args| {
+        eval(it, user, args, NamedBy::Text, Mode::ReadWrite)
+    }),
+    eval_command("eval_ro", READ_ONLY, |it, user, args| eval(it, user, args, NamedBy::Text, Mode::ReadOnly)),
+    eval_command("evalsha", Flags::NOSCRIPT, |it, user, args| {
+        eval(it, user, args, NamedBy::Sha, Mode::ReadWrite)
+    }),
+    eval_command("evalsha_ro", READ_ONLY, |it, user, args| {
+        eval(it, user, args, NamedBy::Sha, Mode::ReadOnly)
+    }),
     Command::new("script", -2, Handler::Subcommands(SUBCOMMANDS)),
 ];
 
@@ -40,13 +47,13 @@ type Prepared = Result<Arc<dyn Script>, Value>;
 const fn eval_command(
     name: &'static str,
     flags: Flags,
-    prepare: fn(&ConnectionState, &[Bytes]) -> Prepared,
+    prepare: fn(&Scripts, &Caller, &[Bytes]) -> Prepared,
 ) -> Command {
     Command::new(name, -3, Handler::Script(prepare)).flags(flags).keys(Keys::Script)
 }
 
-fn eval(state: &ConnectionState, args: &[Bytes], named_by: NamedBy, mode: Mode) -> Prepared {
-    Ok(Arc::new(state.scripts().prepare(state.caller(), args, named_by, mode)?))
+fn eval(scripts: &Scripts, caller: &Caller, args: &[Bytes], named_by: NamedBy, mode: Mode) -> Prepared {
+    Ok(Arc::new(scripts.prepare(caller, args, named_by, mode)?))
 }
 
 /// Returns the reply of `command` if the connection's user may run scripts.

@@ -221,6 +221,10 @@ impl Script for Eval {
         (has_undeclared_writes.load(Ordering::Relaxed) || !has_run.load(Ordering::Relaxed))
             .then(|| sha.bytes())
     }
+
+    fn text(&self) -> Bytes {
+        self.source.text.clone()
+    }
 }
 
 impl Eval {

@@ -178,7 +178,6 @@ impl<'a> Stream<'a> {
             value.put_slice(field);
         }
         self.tree.insert(with_id(ENTRIES, id), value.into())?;
-        self.tree.count_new_entry();
         self.header.length += 1;
         self.header.last_id = id;
         self.header.entries_added = self.header.entries_added.saturating_add(1);
@@ -190,10 +189,6 @@ impl<'a> Stream<'a> {
         self.prefetch(ENTRIES, ids)?;
         let length = self.header.length;
         for &id in ids {
-            let new_ranks = tail(self.all(), self.tree.new_entries());
-            if !new_ranks.is_empty() && new_ranks.contains(&self.rank(id)?) {
-                self.tree.mark_taken();
-            }
             if self.tree.remove(&with_id(ENTRIES, id))?.is_some() {
                 self.header.length = self.header.length.saturating_sub(1);
                 self.header.max_deleted_id = self.header.max_deleted_id.max(id);
@@ -209,9 +204,6 @@ impl<'a> Stream<'a> {
             return Ok(());
         }
         self.header.length -= ranks.len();
-        if self.header.length < self.tree.new_entries() {
-            self.tree.mark_taken();
-        }
         self.tree.remove_range(ranks)?;
         self.save_header()
     }
@@ -252,7 +244,6 @@ impl Stream<'_> {
         value.put_u64(group.number);
         value.put_u128(group.last_id.0);
         value.put_i64(group.entries_read.unwrap_or(-1));
-        self.tree.mark_taken();
         self.tree.insert(join(GROUPS, &group.name), value.into()).map(drop)
     }
 
@@ -261,7 +252,6 @@ impl Stream<'_> {
             let ranks = self.ranks_of_group(tag, group)?;
             self.tree.remove_range(ranks)?;
         }
-        self.tree.mark_taken();
         self.tree.remove(&join(GROUPS, &group.name)).map(drop)
     }
 

@@ -154,33 +154,14 @@ async fn nothing_is_reported_from_a_wrong_hint() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn windows_that_arrive_while_a_node_waits_for_its_turn_share_its_commit() {
-    let fixture = &Fixture::new();
-    fixture.state().latency = Duration::from_millis(40);
-    fixture.state().after_load = Some(|state| {
-        state.put("{a}", "0");
-        state.after_load = None;
-    });
-    let add = |delay_ms| async move {
-        sleep(Duration::from_millis(delay_ms)).await;
-        execute(&fixture.executor, batch(&["incrbyfloat {a} 1"])).await;
-    };
-    add(0).await;
-    assert_eq!(fixture.loads_and_commits(), (2, 2));
-    join_all([10, 20, 30].map(add)).await;
-    assert_eq!(fixture.loads_and_commits(), (3, 3));
-    assert_eq!(fixture.state().value("{a}"), Some("4".into()));
-}
-
-#[tokio::test(start_paused = true)]
-async fn script_reserves_its_undeclared_keys_once_a_turn_has_conflicted() {
+async fn script_reserves_its_undeclared_keys_from_the_start_after_a_conflict() {
     let fixture = Fixture::new();
     fixture.state().after_load = Some(|state| {
         if !state.reserved.contains(&b"{a}hot"[..]) {
             state.put("{a}hot", "0");
         }
     });
-    for commits in [2, 4, 5] {
+    for commits in [2, 3, 4] {
         fixture.eval("return redis.call('incr', '{a}hot')", &["{a}"]).await;
         assert_eq!(fixture.state().commits, commits);
         sleep(Duration::from_millis(10)).await;

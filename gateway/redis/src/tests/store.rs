@@ -42,12 +42,6 @@ pub(super) struct State {
     pub page_writes: u64,
     pub is_disk_full: bool,
     pub times_out_writes: bool,
-    /// What polls report.
-    pub is_shared: bool,
-    /// What gets report.
-    pub polling_node: u64,
-    /// The time of the latest poll's holder.
-    pub polled_since_ms: Option<u64>,
     /// A key whose puts are refused.
     pub refused_key: Option<Bytes>,
     /// How long each message takes to arrive.
@@ -161,13 +155,10 @@ impl State {
                         expires_at_ms,
                         ttl_ms,
                         value_type: kind.into(),
-                        polling_node: self.polling_node,
                         ..Reply::ok()
                     }
                 }
-                None => {
-                    Reply { code: Code::NoKey.into(), polling_node: self.polling_node, ..Reply::default() }
-                }
+                None => Reply { code: Code::NoKey.into(), ..Reply::default() },
             },
             Kind::Put(put) => {
                 self.version += 1;
@@ -227,12 +218,9 @@ impl State {
     fn answer(&mut self, path: &str, message: Bytes) -> Vec<u8> {
         if path.ends_with("/PollKey") {
             let poll = PollKeyRequest::decode_from(message).expect("a poll");
-            self.polled_since_ms = poll.holder.map(|holder| holder.time_ms);
             let row = self.rows.get(&poll.key);
             let (version, value_type) = row.map_or((0, 0), |row| (row.1, row.2.into()));
-            return PollKeyResponse { refusal: None, version, value_type, is_shared: self.is_shared }
-                .to_bytes()
-                .to_vec();
+            return PollKeyResponse { version, value_type, ..PollKeyResponse::default() }.to_bytes().to_vec();
         }
         if path.ends_with("/Reserve") {
             let request = ReserveRequest::decode_from(message).expect("a reservation");

@@ -347,6 +347,11 @@ impl Caller {
         headers.insert(ON_BEHALF_OF_NODE, self.credential().to_header());
     }
 
+    /// Returns the credential with which another node can [act for](Access::forwarded) this caller.
+    pub fn forwarded_credential(&self) -> String {
+        self.credential().to_header().to_str().unwrap_or_default().to_owned()
+    }
+
     /// Returns whether access control knows the caller only from the word of the node that relayed the call.
     pub fn is_relayed(&self) -> bool {
         self.principal.as_ref().is_some_and(|principal| principal.relay.is_some())

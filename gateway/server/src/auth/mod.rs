@@ -164,6 +164,23 @@ impl Access {
         if self.0.enforce { Caller::anonymous(self) } else { Caller::open(address) }
     }
 
+    /// Returns the caller at `address` whose commands `node` has forwarded with `credential`.
+    ///
+    /// # Errors
+    /// Fails like [`Self::authenticate`].
+    pub fn forwarded(
+        &self,
+        node: &Caller,
+        credential: &str,
+        address: Option<SocketAddr>,
+    ) -> Result<Caller, Status> {
+        if !self.0.enforce {
+            return Ok(Caller::open(address));
+        }
+        let credential = credential.parse().map_or(Credential::Malformed, |it| Credential::from_header(&it));
+        Caller::admit(self, credential, Some(node.credential().clone()), address, Level::User, "authenticate")
+    }
+
     /// Returns the caller that `login` identifies, for a protocol that does not pass through the layer.
     /// `address` is where the caller connected from. A denial is logged.
     ///

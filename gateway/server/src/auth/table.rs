@@ -80,7 +80,7 @@ pub const RPCS: &[(&str, Methods)] = &[
         ],
     ),
     ("flotilla.freeze.v1.FreezeService", &[(Admin, &["Thaw"]), (Node, &["Step", "Cut"])]),
-    ("flotilla.redis.v1.RedisService", &[(Node, &["Deliver", "Count", "Clients"])]),
+    ("flotilla.redis.v1.RedisService", &[(Node, &["Deliver", "Count", "Clients", "Forward"])]),
     ("flotilla.restore.v1.RestoreService", &[(Admin, &["Run"]), (Node, &["Step", "ReadFile"])]),
     (
         "flotilla.recovery.v1.RecoveryService",

@@ -129,6 +129,15 @@ impl ClientQuota {
         Ok(())
     }
 
+    /// Returns the quota of a connection of `caller` to another node, which forwards its commands on this one.
+    ///
+    /// # Errors
+    /// Fails like [`Self::log_in`].
+    pub fn forwarded(&self, caller: &Caller) -> Result<Self, Exhausted> {
+        let quota = self.0.node.connect();
+        quota.log_in(caller).map(|()| quota)
+    }
+
     /// Gives the connection's place back to its user. Its requests may keep the quota for longer.
     pub(crate) fn disconnect(&self) {
         drop(self.0.user.login.lock().charge.take());

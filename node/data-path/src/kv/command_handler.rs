@@ -327,7 +327,7 @@ impl CommandHandler {
             }
             if !is_transient(&reply) || Instant::now() >= routed.wait_deadline() {
                 if !routed.is_write() {
-                    self.context.transactions.reservations().report_polls(&routed.op, &mut reply);
+                    self.context.watches.report_polls(&routed.op, &mut reply);
                 }
                 return reply;
             }

@@ -13,11 +13,9 @@
 //!   Such reservations have a [time quota](quotas), and holders that have no others share their keys.
 //! - A holder may reserve prefixes instead of keys. That is like reserving every key that starts with one.
 //!
-//! A holder whose keys keep expiring also [pauses their clocks](pause). Blocked Redis clients get their
-//! reservations through [polls].
+//! A holder whose keys keep expiring also [pauses their clocks](pause).
 
 mod pause;
-mod polls;
 mod quotas;
 
 use std::cell::RefCell;
@@ -44,7 +42,6 @@ use tokio_util::sync::CancellationToken;
 
 pub(super) use self::pause::end_holds;
 use self::pause::{Keys, Pause};
-use self::polls::Polls;
 use self::quotas::DelayQuotas;
 use super::REQUEST_BYTES_MIN;
 use super::command_handler::{CommandHandler, RoutedCommand, timeout};
@@ -83,7 +80,6 @@ struct Table {
     prefix_lengths: BTreeMap<usize, usize>,
     leases: BTreeMap<Holder, Lease>,
     pauses: BTreeMap<(GroupId, Holder), Pause>,
-    polls: Polls,
     /// The search for a blocker charges them.
     quotas: RefCell<DelayQuotas>,
     /// The highest [`Holder::time_ms`] so far.
@@ -241,7 +237,6 @@ impl Table {
     }
 
     fn release(&mut self, holder: Holder) {
-        self.polls.remove(holder);
         let Some(lease) = self.leases.remove(&holder) else { return };
         self.pauses.retain(|(_, owner), _| *owner != holder);
         self.quotas.get_mut().release(lease.account, holder);
@@ -275,16 +270,9 @@ impl Reservations {
         waiter: &Waiter,
         keys: impl IntoIterator<Item = &'k Bytes>,
     ) -> Option<Blocker> {
-        let table = self.table.lock();
         let counts =
             |_: Holder, granted_at: Option<Instant>| granted_at.is_some_and(|at| at < waiter.arrived_at);
-        if table.polls.is_empty() {
-            return table.blocker(waiter, keys, counts);
-        }
-        keys.into_iter().find_map(|key| {
-            table.polls.announce_write(key);
-            table.blocker(waiter, [key], counts)
-        })
+        self.table.lock().blocker(waiter, keys, counts)
     }
 
     fn op_blocker(&self, waiter: &Waiter, gid: GroupId, op: &Op) -> Option<Blocker> {
@@ -571,7 +559,7 @@ fn key_reserved() -> Reply {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_proto::kv_v1::{Delete, PollKeyRequest};
+    use flotilla_proto::kv_v1::Delete;
     use tokio::time::sleep;
 
     use super::*;
@@ -640,31 +628,6 @@ mod tests {
         fixture.reservations.release(holder(3));
         assert!(fixture.reservations.table.lock().grants.is_empty());
         assert_eq!(fixture.memory.pool(Share::ThawWaits).used(), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn woken_poll_delays_writes_by_one_lease_unless_it_was_released() {
-        let fixture = Fixture::new();
-        let register = |time_ms: u64, node: u64| {
-            let holder = Some(holder(time_ms));
-            fixture.reservations.register(&PollKeyRequest {
-                key: "k".into(),
-                holder,
-                node,
-                ..Default::default()
-            })
-        };
-        let released = register(1, 1);
-        let poll = register(2, 1);
-        assert!(!poll.is_shared());
-        assert!(register(3, 2).is_shared() && poll.is_shared());
-        fixture.reservations.release(holder(1));
-        for (woken, written_at) in [(released, 10), (poll, 260)] {
-            woken.reserve(&fixture.memory);
-            sleep(Duration::from_millis(10)).await;
-            assert_eq!(fixture.write(contender(None, OTHER_USER), "k").await, Ok(written_at));
-        }
-        assert!(fixture.reservations.table.lock().polls.is_empty());
     }
 
     #[tokio::test(start_paused = true)]

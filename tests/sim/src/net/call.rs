@@ -21,7 +21,7 @@ use super::{HostId, streaming};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The methods that are delivered frame by frame. All others are buffered and delivered like unary calls.
-const STREAMING_METHODS: [&str; 10] = [
+const STREAMING_METHODS: [&str; 11] = [
     "StreamAppends",
     "CheckLeaders",
     "InstallSnapshot",
@@ -32,6 +32,7 @@ const STREAMING_METHODS: [&str; 10] = [
     "WatchTopology",
     "ReadFile",
     "Steps",
+    "Forward",
 ];
 
 /// When a chunk of a large frame last arrived on a connection whose link has a limited bandwidth.

@@ -71,9 +71,11 @@ fn clients_are_served_in_order_and_a_closed_one_pops_nothing() {
         assert_eq!(other_type.read_line().await, "*-1");
         assert_eq!(writer.run("MOVE q 1").await, ":1");
         assert_eq!(received(&mut other_database).await, "+OK q 20");
-        let polls = scripted::messages(world, "PollKey");
+        let counts = || ["PollKey", "Forward"].map(|method| scripted::messages(world, method));
+        sleep(Duration::from_secs(11)).await;
+        let before = counts();
         sleep(Duration::from_secs(5)).await;
-        assert!(polls > 0 && scripted::messages(world, "PollKey") == polls, "polls end with their clients");
+        assert!(before[1] > 0 && counts() == before, "polls and streams end after their clients");
     });
 }
 
@@ -93,10 +95,15 @@ fn oldest_client_of_all_nodes_goes_before_later_writes_and_a_silent_node_is_skip
             assert_eq!(received(client).await, format!("q {number}"));
         }
         world.pause(4);
+        sleep(2 * SETTLE).await;
         assert_eq!(writer.run("RPUSH q last").await, ":1");
         sleep(SETTLE).await;
         assert_eq!(received(&mut clients[7]).await, "q last");
+        sleep(Duration::from_secs(5)).await;
         run::heal(world);
+        assert_eq!(writer.run("RPUSH q later").await, ":1");
+        sleep(SETTLE).await;
+        assert_eq!(received(&mut clients[6]).await, "q later");
     });
 }
 
@@ -158,11 +165,11 @@ fn consumer_that_blocks_during_a_pipeline_of_additions_and_reads_is_served() {
 }
 
 #[test]
-fn wake_up_survives_moves_and_failovers() {
+fn wait_survives_moves_and_shutdowns_and_a_failed_leader_loses_no_element() {
     with_writer(async |world, client, writer| {
         let shard = shard_of_key(b"q", SHARDS);
         let target = GroupId(3 - client.config().owner(shard).get());
-        for round in 0..4 {
+        for round in 0..5 {
             Box::pin(scripted::place_leader(world, client, target.get(), 3)).await;
             let mut consumer = block(world, "BLMOVE q taken LEFT RIGHT 0").await;
             match round {
@@ -172,14 +179,20 @@ fn wake_up_survives_moves_and_failovers() {
                 }
                 1 => assert!(world.crash(3, Crash::PowerCut)),
                 2 => scripted::separate(world, &[3], &[1, 2]),
-                _ => world.pause(3),
+                3 => world.pause(3),
+                _ => assert!(world.stop(3)),
+            }
+            if matches!(round, 1 | 3) {
+                // The consumer's node cannot know whether node 3 has moved an element.
+                assert_eq!(consumer.read_line().await, "");
+                consumer = block(world, "BLMOVE q taken LEFT RIGHT 0").await;
             }
             assert_eq!(writer.run("RPUSH q job").await, ":1");
             sleep(Duration::from_secs(5)).await;
             assert_eq!(received(&mut consumer).await, "job", "round {round}");
             run::heal(world);
         }
-        assert_eq!(writer.run("LLEN taken").await, ":4");
+        assert_eq!(writer.run("LLEN taken").await, ":5");
     });
 }
 

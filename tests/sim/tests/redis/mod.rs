@@ -6,6 +6,7 @@ use std::path::Path;
 use flotilla_sim::runner::SeedSummary;
 
 mod blocking;
+mod forwarding;
 mod keep_alive;
 pub mod keyspace;
 mod listing;

@@ -3,11 +3,17 @@
 //! The leader reads the key when the poll arrives and after each apply. That needs no change feed, which
 //! would cost a row for every write to the shard. The answer is only a hint, so the reads ignore locks and
 //! need no ReadIndex round.
+//!
+//! The leader also tells the gateways that load a key which node polls it. They forward their writes to it.
 
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::kv_v1::{Code, PollKeyRequest, PollKeyResponse, Reply};
+use flotilla_proto::kv_v1::op::Kind;
+use flotilla_proto::kv_v1::{Code, Op, PollKeyRequest, PollKeyResponse, Reply};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{LockMode, Query, QueryResult};
@@ -26,12 +32,75 @@ use crate::load::counters::Access;
 const PAUSE_UNIT: Duration = Duration::from_micros(50);
 /// Timers have a resolution of one millisecond, so shorter pauses are skipped.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// The reads without a pause after a write of the key arrives. The reservation must precede the next write.
-const UNPAUSED_READS: u32 = 16;
+/// The number of pairs of a key and a node that polls it which the leader remembers.
+const POLLING_NODES_MAX: usize = 64 * 1024;
+/// How often those are removed whose waits are over.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry delay for a poll that has no memory to wait. Each retry still reads the key.
 const RETRY_AFTER_MS: u64 = 1000;
 
+/// The nodes whose blocked clients take elements of a key. A node stays in it when a write ends its poll early,
+/// so there is no gap before its next poll.
+#[derive(Default)]
+pub(super) struct PollingNodes {
+    /// The end of the latest wait, by the hash of the key and the node.
+    until: BTreeMap<(u64, u64), Instant>,
+    pruned_at: Option<Instant>,
+}
+
+fn hash(key: &[u8]) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(key)
+}
+
+impl PollingNodes {
+    fn insert(&mut self, key: &[u8], node: u64, until: Instant) {
+        self.prune();
+        if self.until.len() < POLLING_NODES_MAX {
+            self.until.insert((hash(key), node), until);
+        }
+    }
+
+    fn prune(&mut self) {
+        if !self.until.is_empty() && self.pruned_at.is_none_or(|at| at.elapsed() >= PRUNE_INTERVAL) {
+            let now = *self.pruned_at.insert(Instant::now());
+            self.until.retain(|_, until| now < *until);
+        }
+    }
+
+    /// Returns the value of [`Reply::polling_node`].
+    fn get(&self, key: &[u8]) -> u64 {
+        let hash = hash(key);
+        let nodes = self.until.range((hash, 0)..=(hash, u64::MAX)).map(|((_, node), _)| *node);
+        nodes.reduce(|_, _| u64::MAX).unwrap_or(0)
+    }
+}
+
 impl Watches {
+    /// Sets [`Reply::polling_node`] in the replies to the gets by which a gateway loads keys.
+    pub(in crate::kv) fn report_polls(&self, op: &Op, reply: &mut Reply) {
+        let (ops, replies) = match &op.kind {
+            Some(Kind::Txn(txn)) if txn.compares.is_empty() => (&txn.then_ops[..], &mut reply.results[..]),
+            _ => (slice::from_ref(op), slice::from_mut(reply)),
+        };
+        // A load takes the lock once, and any other read never does.
+        let mut locked = None;
+        for (op, reply) in ops.iter().zip(replies) {
+            if let Some(Kind::Get(get)) = &op.kind
+                && get.any_type
+            {
+                let nodes = locked.get_or_insert_with(|| {
+                    let mut nodes = self.0.polling_nodes.lock();
+                    nodes.prune();
+                    nodes
+                });
+                if nodes.until.is_empty() {
+                    return;
+                }
+                reply.polling_node = nodes.get(&get.key);
+            }
+        }
+    }
+
     /// Returns the state of a key once it differs from that in `request`, or after the requested wait.
     ///
     /// # Errors
@@ -52,30 +121,25 @@ impl Watches {
         let (first, mut bytes) = read(&group, &query)?;
         let counters = &handler.context.loads.counters;
         counters.record_work(shard, Access::Read, bytes);
-        let registration = handler.context.transactions.reservations().register(&request);
-        let is_newly_shared = || registration.is_shared() && !request.is_shared;
-        let respond = |reply: &Reply, is_shared: bool| {
-            if request.version != Some(reply.version) && reply.value_type().is_collection() {
-                registration.reserve(&handler.context.env.memory);
-            }
-            PollKeyResponse { refusal: None, version: reply.version, value_type: reply.value_type, is_shared }
+        if request.node != 0 {
+            self.0.polling_nodes.lock().insert(&request.key, request.node, deadline + PRUNE_INTERVAL);
+        }
+        let respond = |reply: &Reply| PollKeyResponse {
+            version: reply.version,
+            value_type: reply.value_type,
+            ..PollKeyResponse::default()
         };
-        let has_changed = request.version != Some(first.version) && !mutants::is_injected(Mutant::WakeUpLost);
-        if has_changed || is_newly_shared() {
-            // The other nodes may be between two polls.
-            return Ok(respond(&first, registration.is_shared() || request.is_shared));
+        if request.version != Some(first.version) && !mutants::is_injected(Mutant::WakeUpLost) {
+            return Ok(respond(&first));
         }
         let overloaded = || Reply { retry_after_ms: RETRY_AFTER_MS, ..too_many_polls(gid, "node") };
         let _admitted =
             self.0.memory.try_acquire(request.account, REQUEST_BYTES_MIN).map_err(|_| overloaded())?;
         let polls = Arc::clone(&self.0.key_polls);
-        let mut unpaused_reads = 0_u32;
         loop {
             let units = u32::try_from(Arc::strong_count(&polls) + bytes / 1024).unwrap_or(u32::MAX);
-            let pauses = unpaused_reads == 0 && PAUSE_UNIT * units >= PAUSE_MIN;
-            unpaused_reads = unpaused_reads.saturating_sub(1);
             let next_apply = async {
-                if pauses {
+                if PAUSE_UNIT * units >= PAUSE_MIN {
                     sleep(PAUSE_UNIT * units).await;
                 }
                 applies.changed().await
@@ -84,10 +148,6 @@ impl Watches {
                 biased;
                 () = handler.context.replicas.shutdown_token().cancelled() => {
                     return Err(wrong_leader(gid, handler.context.replicas.last_leader(gid)));
-                }
-                () = registration.activity() => {
-                    unpaused_reads = UNPAUSED_READS;
-                    true
                 }
                 result = timeout_at(deadline, next_apply) => matches!(result, Ok(Ok(()))),
             };
@@ -98,8 +158,8 @@ impl Watches {
             }
             let (latest, read_bytes) = read(&group, &query)?;
             counters.record_work(shard, Access::Row, read_bytes);
-            if is_last || latest.version != first.version || is_newly_shared() {
-                return Ok(respond(&latest, registration.is_shared()));
+            if is_last || latest.version != first.version {
+                return Ok(respond(&latest));
             }
             bytes = read_bytes;
         }

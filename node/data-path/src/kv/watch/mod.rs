@@ -64,6 +64,7 @@ struct Shared {
     compacted: AtomicU64,
     /// Each waiting `PollKey` holds a clone, which counts them.
     key_polls: Arc<()>,
+    polling_nodes: Mutex<key::PollingNodes>,
 }
 
 /// What the polls of one group share.
@@ -78,8 +79,8 @@ impl Watches {
     /// Returns the state of a node without watchers.
     pub fn new(budget: &MemoryBudget, failpoints: Failpoints) -> Self {
         let memory = budget.pool(Share::Polls).clone();
-        let (groups, events, compacted) = Default::default();
-        Self(Arc::new(Shared { groups, memory, failpoints, events, compacted, key_polls: Arc::default() }))
+        let (groups, events, compacted, key_polls, polling_nodes) = Default::default();
+        Self(Arc::new(Shared { groups, memory, failpoints, events, compacted, key_polls, polling_nodes }))
     }
 
     fn group(&self, gid: GroupId) -> Arc<WatchedGroup> {

@@ -171,3 +171,37 @@ async fn script_has_its_callers_permissions_and_only_its_user_or_an_admin_kills_
     root.expect("MGET a/1 b/1", "*2\r\n$1\r\n1\r\n$-1").await;
     cluster.finish().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forwarded_script_has_its_callers_permissions() {
+    let cluster = start(one_node().nodes(2).secure().http()).await;
+    let grants = [Permission::Read, Permission::Write].map(|permission| Grant::new(permission, "a/"));
+    let grants = grants.into_iter().chain([Grant::new(Permission::Script, "")]).collect();
+    let token = secure::add_user(&cluster.client().await, "ada", grants).await;
+    // A blocked client makes all writers of its key use the leader, which is not on both nodes.
+    let mut blocked = Connection::open(&cluster, 1).await;
+    blocked.write(&encode(&["BZPOPMIN", "a/q", "0"])).await;
+    let script = "redis.call('set', KEYS[1], 'x') return redis.call('get', 'b/secret')";
+    let mut clients = Vec::new();
+    for node in [1, 2] {
+        let mut ada = Connection::open_with(&cluster, node, Some(&cluster.anonymous_tls())).await;
+        eventually("the node has the user", WAIT_TIMEOUT, async || {
+            (ada.run(&format!("AUTH {token}")).await.starts_with("+OK"))
+                .then_some(())
+                .ok_or("no user".to_owned())
+        })
+        .await;
+        clients.push(ada);
+    }
+    eventually("ten scripts are forwarded", WAIT_TIMEOUT, async || {
+        let mut forwarded = 0.0;
+        for (node, ada) in (1..).zip(&mut clients) {
+            let reply = eval(ada, script, &["a/q"]).await;
+            assert!(reply.starts_with("-NOPERM user ada may not read"), "{reply}");
+            forwarded += cluster.metric(node, "redis_steps_total{step=\"forward\"}").await;
+        }
+        if forwarded > 10.0 { Ok(()) } else { Err(format!("{forwarded} forwards")) }
+    })
+    .await;
+    cluster.finish().await;
+}
