@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use flotilla_client::{Client, ClientError, Code, ErrorKind, Op, ReadResult, Reply};
-use flotilla_env::blocking::poll_blocking_if;
+use flotilla_env::blocking::{blocking_if, poll_blocking_if};
 use flotilla_env::failpoints::failpoint;
 use flotilla_env::memory::Share;
 use flotilla_env::progress;
@@ -25,9 +25,6 @@ use crate::translate::{Operation, txn_op};
 /// block the writes to others. The request still counts against its connection. Under memory pressure it
 /// keeps the part.
 const WRITE_PERMIT_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(2);
-
-/// The operations from which a transaction is sent again as a large one if its stored values are too large.
-const MANY_OPS: usize = 1024;
 
 /// What a read does if its connection has no memory for the reply within a second.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -236,21 +233,22 @@ impl Gateway {
         idempotency_key: String,
         memory: Memory,
     ) -> Result<Reply, Error> {
-        let retry = match &mut op.kind {
-            Some(Kind::Txn(txn)) => self.mark_if_large(txn)?,
-            _ => None,
-        };
-        match (self.send(call, op, idempotency_key.clone(), memory).await, retry) {
-            (Err(error), Some(txn)) if error.reason == Reason::TooLarge => {
-                Box::pin(self.send(call, Op { kind: Some(Kind::Txn(txn)) }, idempotency_key, memory)).await
-            }
-            (result, _) => result,
+        if let Some(Kind::Txn(txn)) = &mut op.kind {
+            blocking_if(txn.op_count() > TxnLimits::PUBLIC.ops(), || self.mark_if_large(txn))?;
+        }
+        self.send(call, op, idempotency_key, memory).await
+    }
+
+    /// Lets `txn` use this node's [limits](Self::txn_limits). [`Self::execute`] does that by itself, unless
+    /// only the stored values exceed the public limits.
+    pub fn mark_as_large(&self, txn: &mut Txn) {
+        let limits = self.txn_limits();
+        if limits != TxnLimits::PUBLIC {
+            txn.large_bytes_max = u32::try_from(limits.bytes).unwrap_or(u32::MAX);
         }
     }
 
-    /// Marks `txn` as large if it exceeds the public limits. Returns a large copy instead if only a leader can
-    /// tell, from the stored values.
-    fn mark_if_large(&self, txn: &mut Txn) -> Result<Option<Txn>, Error> {
+    fn mark_if_large(&self, txn: &mut Txn) -> Result<(), Error> {
         let limits = self.txn_limits();
         let may_be_large = limits != TxnLimits::PUBLIC;
         let is_large = txn.excess(TxnLimits::PUBLIC).is_some();
@@ -261,13 +259,10 @@ impl Gateway {
             };
             return Err(Error::new(Reason::TooLarge, format!("{excess}: split it, or {next_step}")));
         }
-        let large_bytes_max = u32::try_from(limits.bytes).unwrap_or(u32::MAX);
         if is_large || may_be_large && self.env().failpoints.fires(failpoint::LARGE_TXN) {
-            txn.large_bytes_max = large_bytes_max;
-            return Ok(None);
+            self.mark_as_large(txn);
         }
-        let may_touch_much = may_be_large && txn.op_count() >= MANY_OPS && !txn.ops().any(Op::is_read_only);
-        Ok(may_touch_much.then(|| Txn { large_bytes_max, ..txn.clone() }))
+        Ok(())
     }
 
     /// Like [`Self::execute`], but leaves the limits of a transaction as they are.

@@ -13,10 +13,12 @@ use std::marker::PhantomData;
 use bytes::{Buf, Bytes};
 use flotilla_types::limits::TxnLimits;
 use prost::Message;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::block_in_place;
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-use crate::kv_v1::{LargeCommandRequest, TxnStepsRequest};
+use crate::kv_v1::{LargeCommandRequest, TxnStepsRequest, TxnStepsResponse};
 use crate::schema::{self, RpcMessage};
 use crate::v1::ErrorReason;
 
@@ -25,6 +27,8 @@ use crate::v1::ErrorReason;
 const REQUEST_FIELDS_MAX: usize = 256 * 1024;
 /// The same for the requests of `TxnService`, which carry large transactions and which only nodes may send.
 const LARGE_REQUEST_FIELDS_MAX: usize = 8 * TxnLimits::LARGE.ops();
+/// The size up to which such a request is encoded and decoded on an async worker thread.
+const INLINE_BYTES_MAX: usize = 1024 * 1024;
 
 /// A codec that encodes `T` and decodes `U`. It also serves as its own [`Encoder`] and [`Decoder`].
 pub(crate) struct ReservingCodec<T, U>(PhantomData<(T, U)>);
@@ -55,16 +59,32 @@ impl<T, U: RpcMessage> Decoder for ReservingCodec<T, U> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        decode(buffer).map(Some)
+        leave_worker_if_large::<U, _>(buffer.remaining(), || decode(buffer)).map(Some)
+    }
+}
+
+/// Returns whether a message of type `M` may carry a large transaction. Only nodes exchange those.
+fn may_be_large<M: 'static>() -> bool {
+    [TypeId::of::<LargeCommandRequest>(), TypeId::of::<TxnStepsRequest>(), TypeId::of::<TxnStepsResponse>()]
+        .contains(&TypeId::of::<M>())
+}
+
+/// Runs `work` on a message of type `M` and `bytes`. A node may have only one worker thread, whose heartbeats
+/// a large transaction must not delay.
+fn leave_worker_if_large<M: 'static, T>(bytes: usize, work: impl FnOnce() -> T) -> T {
+    let has_threads =
+        || Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if bytes > INLINE_BYTES_MAX && may_be_large::<M>() && has_threads() {
+        block_in_place(work)
+    } else {
+        work()
     }
 }
 
 /// Decodes a message, and refuses a request that has unknown or too many fields.
 pub(crate) fn decode<U: RpcMessage>(buffer: &mut impl Buf) -> Result<U, Status> {
     let encoded = buffer.copy_to_bytes(buffer.remaining());
-    let may_be_large = [TypeId::of::<LargeCommandRequest>(), TypeId::of::<TxnStepsRequest>()];
-    let fields_max =
-        if may_be_large.contains(&TypeId::of::<U>()) { LARGE_REQUEST_FIELDS_MAX } else { REQUEST_FIELDS_MAX };
+    let fields_max = if may_be_large::<U>() { LARGE_REQUEST_FIELDS_MAX } else { REQUEST_FIELDS_MAX };
     // A field takes two steps: its tag, and its value or length.
     let steps = if U::SCHEMA.is_some() { 2 * fields_max + 1 } else { usize::MAX };
     let mut limited = StepLimit { buffer: encoded.clone(), steps };
@@ -118,12 +138,13 @@ impl<B: Buf> Buf for StepLimit<B> {
     }
 }
 
-impl<T: Message, U> Encoder for ReservingCodec<T, U> {
+impl<T: Message + 'static, U> Encoder for ReservingCodec<T, U> {
     type Item = T;
     type Error = Status;
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        encode(&message, buffer);
+        let bytes = if may_be_large::<T>() { message.encoded_len() } else { 0 };
+        leave_worker_if_large::<T, _>(bytes, move || encode(&message, buffer));
         Ok(())
     }
 }

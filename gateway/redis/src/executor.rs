@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_client::{Code, Op, Reply};
+use flotilla_env::blocking::poll_blocking_if;
 use flotilla_env::memory::Share;
 use flotilla_env::pausable_process::Process;
 use flotilla_env::resource::Resource;
@@ -23,7 +24,7 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Compare, Txn};
 use flotilla_server::quota::SCRIPT_THREADS;
 use flotilla_types::keys::split_database;
-use flotilla_types::limits::TxnLimits;
+use flotilla_types::limits::{TXN_OPS_MAX, TxnLimits};
 use flotilla_types::shares::ResourceKind;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use parking_lot::Mutex;
@@ -231,7 +232,8 @@ impl Executor {
             || self.groups_of(window).len() <= 1
         {
             // A direct transaction within one group takes no locks, so it gains nothing by waiting.
-            direct = Box::pin(self.execute_directly(window)).await;
+            let is_long = batch::actions(window).any(|action| action.request.args.len() > TXN_OPS_MAX);
+            direct = poll_blocking_if(is_long, Box::pin(self.execute_directly(window))).await;
             form = Form::Overlay;
         }
         let mut outcomes = match direct {

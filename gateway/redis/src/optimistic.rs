@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Code, Reply};
-use flotilla_env::blocking::blocking_if;
+use flotilla_env::blocking::{blocking_if, poll_blocking_if};
 use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
 use flotilla_proto::kv_v1::op::{Get, Kind};
 use flotilla_server::quota::{ClientQuota, MemoryPermit};
@@ -597,7 +597,13 @@ impl<'a> Execution<'a> {
         if self.has_undeclared_writer() {
             self.overlay.record_hints(&txn, self.first.call.caller.account());
         }
-        self.executor.commit(self.call(), txn).await
+        if self.large.is_none() {
+            return self.executor.commit(self.call(), txn).await;
+        }
+        self.executor.gateway().mark_as_large(&mut txn);
+        let call = self.call().clone();
+        let commit = poll_blocking_if(true, Box::pin(self.executor.commit(&call, txn)));
+        large::renew_during(&mut self.large, &mut self.reservation, commit).await
     }
 
     /// Waits for the time of `forecast`, and advances the holds to it. Returns false if the clock went back.

@@ -261,6 +261,8 @@ fn apply_commands<M: StateMachine>(
         let charged = writes.entry_bytes();
         let large_bytes = machine.large_work_bytes(&command);
         if large_bytes > 0 {
+            // The rest of the batch is slow too, so this ends an inline attempt.
+            meter.add(large_bytes)?;
             large_work_bytes.fetch_max(large_bytes, Ordering::Relaxed);
         }
         responses.push(match large_bytes > 0 || M::may_block(&command) {

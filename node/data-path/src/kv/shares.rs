@@ -17,7 +17,7 @@ const RETRY_AFTER_MS: u64 = 10;
 /// three quarters of it and nothing of its user's share. Small requests then go on, and other large ones wait.
 pub(super) fn try_acquire(pool: &Resource, account: Account, bytes: usize) -> Result<Permit, Exhausted> {
     match bytes > COMMAND_BYTES_MAX {
-        true => pool.try_acquire(UNMETERED, bytes.min(pool.capacity() / 4 * 3)),
+        true => pool.try_acquire(UNMETERED, bytes.min(pool.usable() / 4 * 3)),
         false => pool.try_acquire(account, bytes),
     }
 }

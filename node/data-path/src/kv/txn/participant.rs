@@ -88,7 +88,7 @@ impl CommandHandler {
             );
             return Err(Reply { gid: gid.get(), ..Reply::refused(Code::TooLarge, message) });
         }
-        let is_bulk = txn.ops().any(Op::adds_data) && txn.encoded_len() > COMMAND_BYTES_MAX;
+        let is_bulk = txn.ops().any(Op::may_grow) && txn.encoded_len() > COMMAND_BYTES_MAX;
         crate::disk::bulk_refusal(group).filter(|_| is_bulk).map_or(Ok(()), Err)
     }
 
