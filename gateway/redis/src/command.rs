@@ -164,6 +164,8 @@ pub(super) enum Access {
     Store,
 }
 
+type ScriptHandler = fn(&Scripts, &Caller, &[Bytes]) -> Result<Arc<dyn Script>, Value>;
+
 /// The implementation of a command. It receives all arguments including the name, and may rely on the arity.
 #[derive(Clone, Copy)]
 pub(super) enum Handler {
@@ -175,7 +177,7 @@ pub(super) enum Handler {
     /// Needs the connection's state, and may wait.
     Async(for<'a> fn(&'a mut ConnectionState, &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>>),
     /// Returns the script to run, or an error reply.
-    Script(fn(&Scripts, &Caller, &[Bytes]) -> Result<Arc<dyn Script>, Value>),
+    Script(ScriptHandler),
     /// The next argument selects one of these. One without `|` in its name serves the command alone.
     Subcommands(&'static [Command]),
 }

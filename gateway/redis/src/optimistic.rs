@@ -44,7 +44,6 @@ use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::blocking::Served;
 use super::executor::{Executor, contended, is_worth_splitting, may_be_caused_by_one_part, txn};
 use super::forecast::Forecast;
-use super::forwarding::CONTENDED_KEYS_MAX;
 use super::large::{self, LargeRequest};
 use super::limits::{LARGE_TIME_MAX, Limits};
 use super::lister::Lister;
@@ -219,7 +218,7 @@ impl<'a> Execution<'a> {
     fn step_after_conflict(&mut self, attempt_started: Instant) -> Step {
         self.executor.count(Work::Conflict);
         if batch::may_write(self.batches) {
-            self.earlier_versions = self.overlay.observed_versions().take(CONTENDED_KEYS_MAX).collect();
+            self.earlier_versions = self.overlay.observed_versions().collect();
         }
         next_step(self.losses, &self.conflict(attempt_started))
     }
@@ -570,7 +569,7 @@ impl<'a> Execution<'a> {
     /// Commits the overlay, and returns whether its comparisons held. This has a time limit of its own,
     /// because running out of time would leave its outcome unknown. It compares the watches of all batches
     /// but those whose watches have failed according to `outcomes`.
-    async fn commit(&self, outcomes: &[BatchOutcome]) -> Result<bool, Error> {
+    async fn commit(&mut self, outcomes: &[BatchOutcome]) -> Result<bool, Error> {
         // The comparisons would miss this if the key is held, or if there are none.
         if self.overlay.has_seen_overdue_key() {
             return Ok(false);

@@ -95,13 +95,11 @@ impl Servers {
         let routes = routes.routes();
         self.gateway.set_local_routes(routes.clone());
 
+        // The replies to forwarded commands have their own limits.
+        let redis = RedisServiceServer::new(self.redis.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         // These two hold the gateway, so they must not be among its routes.
         let routes = routes
-            .add_service(checked_service!(
-                context,
-                RedisServiceServer::new(self.redis.clone()),
-                MESSAGE_BYTES_MAX
-            ))
+            .add_service(context.check_identity(Callers::NotForeign, redis))
             .add_service(context.check_identity(Callers::NotForeign, KvService::new(self.gateway.clone())));
         let relay = gateway::relay(context);
         let client = relay.clone().wrap(Port::Client, routes.clone());

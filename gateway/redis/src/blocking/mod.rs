@@ -218,7 +218,8 @@ async fn wait_here(
     let belongs_elsewhere = async {
         loop {
             sleep(MOVE_INTERVAL).await;
-            if executor.forwarding().route_of_blocked(batch).is_some() {
+            // Only the client's own node can close its connection for lack of memory.
+            if batch.call.quota.is_evicted() || executor.forwarding().route_of_blocked(batch).is_some() {
                 return;
             }
         }

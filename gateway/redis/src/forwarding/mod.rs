@@ -26,6 +26,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_gateway::{Gateway, Reason};
 use flotilla_proto::redis_v1::Window;
+use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{GroupId, cluster_version, shard_of_key};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -44,7 +45,7 @@ const CONTENTION_MEMORY: Duration = Duration::from_secs(30);
 /// For how long a node remains the home after it was last seen with blocked clients.
 const BLOCKED_MEMORY: Duration = Duration::from_secs(2);
 /// The number of contended keys that a node remembers.
-pub(crate) const CONTENDED_KEYS_MAX: usize = 4096;
+const CONTENDED_KEYS_MAX: usize = 4096;
 /// The size of the commands that are forwarded at a time. Larger ones would delay the others in the stream.
 const WINDOW_BYTES_MAX: usize = 1024 * 1024;
 
@@ -106,9 +107,11 @@ impl Forwarding {
     /// Returns the route of `window` if it may write a contended key whose home is another node.
     pub fn route(&self, window: &[Arc<AtomicBatch>]) -> Option<Route> {
         let (mut keys, blocked_node) = self.contention(window);
-        if keys.is_empty() {
+        if keys.is_empty() || fitting_prefix(&window[..1]).is_empty() {
             return None;
         }
+        // Otherwise a steady supply of new waiters would keep a former leader the home.
+        let blocked_node = blocked_node.filter(|_| !batch::actions(window).any(|it| may_block(&it.request)));
         // The scripts of a job queue change different keys, but declare nearly the same.
         let is_whole = |action: &Action| action.script.is_some() || may_block(&action.request);
         keys.extend(batch::stored_keys(window, is_whole));
@@ -159,13 +162,16 @@ impl Forwarding {
         wait: Option<&Wait>,
     ) -> Vec<BatchOutcome> {
         let window = fitting_prefix(window);
-        if window.is_empty() {
-            return Vec::new();
-        }
+        let Some(first) = window.first() else { return Vec::new() };
+        // A shutdown must wait for the response, which may hold popped elements.
+        let Ok(_in_flight) = self.gateway.begin(first.call.deadline()).await else { return Vec::new() };
         let mut request = Window { gid: route.gid.get(), ..wire::encode_window(window, wait, false) };
         let mut response = self.sender.call(route.node, request, wait).await;
         if response.as_ref().is_some_and(|response| response.needs_scripts) {
             request = Window { gid: route.gid.get(), ..wire::encode_window(window, wait, true) };
+            if window_bytes(&request) > MESSAGE_BYTES_MAX / 2 {
+                return Vec::new();
+            }
             response = self.sender.call(route.node, request, wait).await;
         }
         let Some(response) = response else { return vec![wire::unknown_outcome(route.node)] };
@@ -184,6 +190,10 @@ impl Forwarding {
             |outcome: &_| matches!(outcome, BatchOutcome::Failed(it) if it.reason == Reason::ShuttingDown);
         outcomes.take(window.len()).take_while(|outcome| !is_declined(outcome)).collect()
     }
+}
+
+fn window_bytes(window: &Window) -> usize {
+    window.batches.iter().flat_map(|batch| &batch.commands).map(|command| request_bytes(&command.args)).sum()
 }
 
 /// Returns the first batches of `window` that fit into one request.

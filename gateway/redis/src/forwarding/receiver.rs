@@ -18,9 +18,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::{HEARTBEAT_INTERVAL, SUSPICION_TIMEOUT, wire};
+use super::{HEARTBEAT_INTERVAL, SUSPICION_TIMEOUT, window_bytes, wire};
 use crate::blocking::{self, Wait};
-use crate::parser::request_bytes;
 use crate::server::Server;
 
 /// The number of connections whose contexts a stream keeps for their next requests.
@@ -106,7 +105,7 @@ impl Receiver {
     /// Returns the context of the connection that has sent `window`, unless this node refuses its user.
     fn call_of(&mut self, window: &Window) -> Option<Call> {
         let connection = (window.credential.clone(), window.address.clone());
-        if let Some(call) = self.calls.get(&connection) {
+        if let Some(call) = self.calls.get(&connection).filter(|call| !call.quota.is_evicted()) {
             return Some(call.clone());
         }
         let address = window.address.parse().ok();
@@ -116,7 +115,8 @@ impl Receiver {
             self.calls.clear();
         }
         let call = Call { caller, quota, deadline: None, holder: None };
-        Some(self.calls.entry(connection).or_insert(call).clone())
+        self.calls.insert(connection, call.clone());
+        Some(call)
     }
 }
 
@@ -129,8 +129,13 @@ async fn execute(
 ) -> ForwardResponse {
     let declined = ForwardResponse { tag, ..ForwardResponse::default() };
     let Some(call) = call else { return declined };
-    let commands = window.batches.iter().flat_map(|batch| &batch.commands);
-    let _memory = call.quota.acquire_memory(commands.map(|command| request_bytes(&command.args)).sum());
+    // A shutdown would otherwise stop a script or its commit halfway, with an unknown outcome.
+    let Ok(_in_flight) = server.executor.gateway().begin(call.deadline()).await else { return declined };
+    let bytes = window_bytes(&window);
+    if !call.quota.has_memory(bytes) {
+        return declined;
+    }
+    let _memory = call.quota.acquire_memory(bytes);
     let Some(batches) = wire::decode_batches(window.batches, &call, &server.scripts) else {
         return ForwardResponse { needs_scripts: true, ..declined };
     };

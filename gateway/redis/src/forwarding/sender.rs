@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use flotilla_gateway::Gateway;
 use flotilla_proto::redis_v1::{ForwardRequest, ForwardResponse, Window};
+use futures::StreamExt;
 use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
-use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -139,8 +139,10 @@ impl StreamTask {
         requests: UnboundedSender<ForwardRequest>,
         mut responses: Streaming<ForwardResponse>,
     ) -> bool {
-        let mut heard_at = Instant::now();
-        let mut used_at = heard_at;
+        // This counts heartbeats instead of reading a clock. After a pause of this process, responses may be
+        // waiting in the socket.
+        let mut silence = Duration::ZERO;
+        let mut used_at = Instant::now();
         let mut heartbeats = interval(HEARTBEAT_INTERVAL);
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -148,22 +150,17 @@ impl StreamTask {
             tokio::select! {
                 biased;
                 _ = heartbeats.tick() => {
-                    // After a pause of this process, responses may be waiting.
-                    while let Some(response) = responses.next().now_or_never() {
-                        heard_at = Instant::now();
-                        if !self.receive(response.and_then(Result::ok)) {
-                            return false;
-                        }
-                    }
-                    heard_at = heard_at.max(self.peers.last_progress(self.node).unwrap_or(heard_at));
+                    let progress = self.peers.last_progress(self.node);
+                    let is_advancing = progress.is_some_and(|at| at.elapsed() < HEARTBEAT_INTERVAL);
+                    silence = if is_advancing { Duration::ZERO } else { silence + HEARTBEAT_INTERVAL };
                     let is_idle = self.unanswered.is_empty() && used_at.elapsed() >= IDLE_TIMEOUT;
-                    if is_idle || heard_at.elapsed() >= CALL_TIMEOUT {
+                    if is_idle || silence > CALL_TIMEOUT {
                         return is_idle;
                     }
                     let _ = requests.unbounded_send(ForwardRequest::default());
                 }
                 response = responses.next() => {
-                    heard_at = Instant::now();
+                    silence = Duration::ZERO;
                     if !self.receive(response.and_then(Result::ok)) {
                         return false;
                     }
@@ -171,7 +168,7 @@ impl StreamTask {
                 Some((request, sender)) = self.queue.next() => {
                     used_at = Instant::now();
                     match sender {
-                        Some(sender) if used_at >= heard_at + SUSPICION_TIMEOUT => decline(sender),
+                        Some(sender) if silence > SUSPICION_TIMEOUT => decline(sender),
                         _ => {
                             self.unanswered.extend(sender.map(|sender| (request.tag, sender)));
                             let _ = requests.unbounded_send(request);

@@ -4,6 +4,7 @@
 //! script's reply may nest deeper than a protobuf message. A value is the byte for its type, a big-endian
 //! 64-bit number, and then as many bytes, values or pairs as that number says.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -12,20 +13,24 @@ use flotilla_proto::redis_v1::{Batch, Command, Outcome, Window};
 use flotilla_server::quota::ClientQuota;
 use flotilla_types::keys::DATABASES;
 
-use crate::batch::{Action, AtomicBatch, BatchOutcome};
+use crate::batch::{Action, AtomicBatch, BatchOutcome, reply_bytes};
 use crate::blocking::Wait;
 use crate::command::{Handler, Request};
 use crate::script::Scripts;
 use crate::value::Value;
+use flotilla_env::blocking::blocking_if;
 
 /// More than the nesting of any reply.
 const DEPTH_MAX: usize = 128;
+/// The size up to which a reply is converted on an async worker thread.
+const INLINE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Encodes at least one batch. `with_scripts` replaces each `EVALSHA` by an `EVAL`.
+/// Encodes at least one batch. `with_scripts` replaces the first `EVALSHA` of each script by an `EVAL`.
 pub(super) fn encode_window(window: &[Arc<AtomicBatch>], wait: Option<&Wait>, with_scripts: bool) -> Window {
-    let command = |Action { request, script }: &Action| {
+    let mut sent = BTreeSet::new();
+    let mut command = |Action { request, script }: &Action| {
         let mut args = request.args.clone();
-        if let Some(script) = script.as_ref().filter(|_| with_scripts) {
+        if let Some(script) = script.as_ref().filter(|_| with_scripts && sent.insert(args[1].clone())) {
             args[0] = Bytes::from_static(if request.command.may_write() { b"eval" } else { b"eval_ro" });
             args[1] = script.text();
         }
@@ -33,7 +38,7 @@ pub(super) fn encode_window(window: &[Arc<AtomicBatch>], wait: Option<&Wait>, wi
     };
     let batches = window.iter().map(|batch| Batch {
         database: batch.database.into(),
-        commands: batch.actions.iter().map(command).collect(),
+        commands: batch.actions.iter().map(&mut command).collect(),
         watches: batch.watches.clone(),
     });
     let call = &window[0].call;
@@ -79,7 +84,7 @@ pub(super) fn encode_outcome(outcome: BatchOutcome, quota: &ClientQuota) -> Outc
         }
     };
     let mut encoded = Vec::new();
-    encode(value, &mut encoded);
+    blocking_if(reply_bytes(&value) > INLINE_BYTES_MAX, || encode(value, &mut encoded));
     Outcome { reason: None, value: quota.track(encoded.into()) }
 }
 
@@ -89,7 +94,7 @@ pub(super) fn decode_outcome(Outcome { reason, mut value }: Outcome, node: u64) 
         Some(reason) => Reason::try_from(reason)
             .ok()
             .map(|reason| BatchOutcome::Failed(Error::new(reason, String::from_utf8_lossy(&value)))),
-        None => match decode(&mut value, DEPTH_MAX) {
+        None => match blocking_if(value.len() > INLINE_BYTES_MAX, || decode(&mut value, DEPTH_MAX)) {
             Some(Value::Array(replies)) => Some(BatchOutcome::Done(replies)),
             Some(Value::NullArray) => Some(BatchOutcome::WatchFailed),
             Some(Value::Replies(mut replies)) => replies.pop().map(BatchOutcome::Aborted),

@@ -175,7 +175,9 @@ impl Access {
         address: Option<SocketAddr>,
     ) -> Result<Caller, Status> {
         if !self.0.enforce {
-            return Ok(Caller::open(address));
+            let is_open = Credential::Anonymous.to_header() == credential;
+            let refusal = || Status::unauthenticated("this node cannot check a user's permissions");
+            return is_open.then(|| Caller::open(address)).ok_or_else(refusal);
         }
         let credential = credential.parse().map_or(Credential::Malformed, |it| Credential::from_header(&it));
         Caller::admit(self, credential, Some(node.credential().clone()), address, Level::User, "authenticate")

@@ -89,6 +89,28 @@ fn graceful_shutdown_of_the_home_closes_no_connection() {
 }
 
 #[test]
+fn graceful_shutdown_of_a_sender_answers_its_forwarded_writes() {
+    with_cluster(async |world, _| {
+        let (replies, closed) = increment_around(world, async || assert!(world.stop(4))).await;
+        assert_eq!((replies.last().copied(), closed), (Some(replies.len() as u64), CLIENTS / 3));
+    });
+}
+
+#[test]
+fn forwarded_reply_may_exceed_the_size_of_a_request() {
+    with_cluster(async |world, _| {
+        let large = async {
+            sleep(Duration::from_secs(1)).await;
+            let mut connection = Connection::open(world, 4).await;
+            connection.run("SELECT 5").await;
+            connection.run("EVAL \"return ('x'):rep(2^24 + 1)\" 1 h").await
+        };
+        let ((_, closed), header) = join(increment_around(world, async || ()), large).await;
+        assert_eq!((closed, header), (0, format!("${}", (1 << 24) + 1)));
+    });
+}
+
+#[test]
 fn failure_of_the_home_repeats_no_write() {
     for pauses in [false, true] {
         with_cluster(async |world, _| {
