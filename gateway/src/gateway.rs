@@ -190,8 +190,8 @@ impl Gateway {
         self.0.topology.borrow().clone()
     }
 
-    /// Returns the limits of a transaction in [`Self::execute`], which follow from the node's memory limit and
-    /// the cluster version. The gRPC and HTTP APIs keep to [`TxnLimits::PUBLIC`].
+    /// Returns the limits of a transaction in [`Self::execute`], which follow from the node's memory limit
+    /// and the cluster version. The gRPC and HTTP APIs keep to [`TxnLimits::PUBLIC`].
     pub fn txn_limits(&self) -> TxnLimits {
         TxnLimits::of_node(self.0.env.memory.limit_bytes(), self.0.topology.borrow().config.cluster_version)
     }

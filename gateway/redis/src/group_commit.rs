@@ -11,7 +11,8 @@
 //! * A busy queue pauses briefly after a commit. Otherwise the clients that it has just answered would always
 //!   miss the next one, and each commit would serve only half of the clients.
 //! * For a while after a conflict, the windows with the same claims reserve their keys from the start.
-//! * Blocking commands run last in their commit. Before a write, they would block and need a commit of their own.
+//! * Blocking commands run last in their commit. Before a write, they would block and need a commit of their
+//!   own.
 //! * If a commit exceeds a limit, it is halved until the batch at fault fails alone.
 //! * If the outcome of a commit is unknown, it is unknown for every batch in it.
 //! * Each account has its own claims, so that no user queues behind the scripts of another.
@@ -239,8 +240,8 @@ impl State {
         Some((waiters, windows.concat()))
     }
 
-    /// Hands `outcomes` to the first of `waiters`, and returns the others to the front of `queue`. Without any
-    /// outcome, all of them leave to be forwarded.
+    /// Hands `outcomes` to the first of `waiters`, and returns the others to the front of `queue`. Without
+    /// any outcome, all of them leave to be forwarded.
     fn complete(&mut self, queue: QueueId, waiters: Vec<Waiter>, outcomes: Vec<BatchOutcome>) {
         if let Some(BatchOutcome::Failed(error)) = outcomes.first()
             && matches!(error.reason, Reason::Unavailable | Reason::OutcomeUnknown)

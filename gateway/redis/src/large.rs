@@ -1,4 +1,5 @@
-//! [`LargeRequest`]: keeps the other writers of a queue from making a [large](super::limits) request conflict.
+//! [`LargeRequest`]: keeps the other writers of a queue from making a [large](super::limits) request
+//! conflict.
 //!
 //! An attempt of such a request takes seconds, so it reserves keys from the start and renews their leases.
 

@@ -71,7 +71,8 @@ const LAG_PAUSE_MIN: Duration = Duration::from_millis(5);
 pub(super) struct Execution<'a> {
     /// The blocked clients that share the commit.
     pub served: Served,
-    /// Whether the execution may end without outcomes, so that its batches are [forwarded](super::forwarding).
+    /// Whether the execution may end without outcomes, so that its batches are
+    /// [forwarded](super::forwarding).
     pub may_move: bool,
     /// Whether the latest load has found a key contended.
     has_found_contention: bool,
@@ -292,8 +293,9 @@ impl<'a> Execution<'a> {
         let has_guessed_wrong = self.overlay.may_guess() && !self.overlay.is_run_valid();
         let keeps_finding_keys =
             self.runs >= RUNS_BEFORE_FORECAST && (has_guessed_wrong || self.has_changed_keys);
-        // The runs of a large request take too long for a forecast.
-        let keeps_finding_keys = keeps_finding_keys && self.large.is_none();
+        // A forecast would fail a large request that merely has many keys to find.
+        let is_slow = self.large.is_some() && self.round_time.is_some_and(|time| time > HORIZON_MAX / 32);
+        let keeps_finding_keys = keeps_finding_keys && !is_slow;
         self.batches.len() == 1
             && self.overlay.has_observed_time()
             && self.overlay.forecast().map_or(keeps_finding_keys, Forecast::is_late)

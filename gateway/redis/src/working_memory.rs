@@ -55,8 +55,8 @@ impl Meter {
     /// Returns the meter for a run that needs at least `bytes`. The caller must hold no other permit.
     ///
     /// # Errors
-    /// Fails if the memory is not free by `deadline`, and with [`Reason::TooLarge`] if it would not fit beside
-    /// a large request. The run must then become one.
+    /// Fails if the memory is not free by `deadline`, and with [`Reason::TooLarge`] if it would not fit
+    /// beside a large request. The run must then become one.
     pub async fn acquire(
         pool: &Resource,
         account: Account,

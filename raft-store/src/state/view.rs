@@ -178,8 +178,8 @@ pub(crate) struct Replica<M: StateMachine> {
     pub allows_gaps: bool,
     /// When a small apply batch last turned out to be expensive.
     pub expensive_apply_at: Mutex<Option<tokio::time::Instant>>,
-    /// The [size](flotilla_types::PerformanceHints::large_work_bytes) of a large command of which the progress
-    /// monitor has yet to learn.
+    /// The [size](flotilla_types::PerformanceHints::large_work_bytes) of a large command of which the
+    /// progress monitor has yet to learn.
     pub large_work_bytes: AtomicUsize,
     pub pauses: ApplyPauses,
     pub faults: Failpoints,

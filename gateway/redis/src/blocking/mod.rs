@@ -4,12 +4,12 @@
 //! transaction or a script, its client then joins a queue for each of its keys. It is served in two ways:
 //!
 //! 1. A write through this node runs the waiting commands in its own commit, as Redis does. See [`served`].
-//! 2. One task for each key polls the key's leader, and runs the waiting commands when a write through another
-//!    node has changed the key. See [`key_task`].
+//! 2. One task for each key polls the key's leader, and runs the waiting commands when a write through
+//!    another node has changed the key. See [`key_task`].
 //!
-//! The second way is rare for a command that takes elements. It waits on the node of the key's leader, to which
-//! the writers [forward](super::forwarding) their commands too, so all nodes' clients are in one queue. Only the
-//! node of a client's connection reports it as blocked.
+//! The second way is rare for a command that takes elements. It waits on the node of the key's leader, to
+//! which the writers [forward](super::forwarding) their commands too, so all nodes' clients are in one queue.
+//! Only the node of a client's connection reports it as blocked.
 //!
 //! * No wake-up is lost. A poll names the version that the task has seen last, and versions are never reused.
 //!   Any leader of any group can therefore answer it, however late it arrives.

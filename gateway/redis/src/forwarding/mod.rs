@@ -1,19 +1,20 @@
 //! Forwarding: all nodes send the writes of a contended key to one node, the key's *home*.
 //!
-//! If several nodes commit one key, each commit carries only one node's clients, and makes the others load the
-//! key again. At the home, all clients share each [commit](crate::group_commit), and the clients that are
+//! If several nodes commit one key, each commit carries only one node's clients, and makes the others load
+//! the key again. At the home, all clients share each [commit](crate::group_commit), and the clients that are
 //! [blocked](crate::blocking) on the key wait in one queue.
 //!
-//! A node regards a key as *contended* for [`CONTENTION_MEMORY`] after another writer has changed it during an
-//! attempt, or after a load has shown that clients are blocked on it. The home is the node of those clients,
-//! or else the leader of the key's group. Of several groups, the one with the lowest id counts.
+//! A node regards a key as *contended* for [`CONTENTION_MEMORY`] after another writer has changed it during
+//! an attempt, or after a load has shown that clients are blocked on it. The home is the node of those
+//! clients, or else the leader of the key's group. Of several groups, the one with the lowest id counts.
 //!
 //! * A route is only a hint. The home compares versions like any node, so a wrong route costs a conflict.
 //! * Work is forwarded at most once. The home executes it, and tells the sender where it belongs by now.
 //! * If the home cannot be reached or declines, the sender executes the work itself.
 //! * The home stores no replies. If it fails, the outcome of the work that it had not answered is unknown.
 //!
-//! [`sender`] and [`receiver`] are the two ends of the stream between two nodes, and [`wire`] has its encoding.
+//! [`sender`] and [`receiver`] are the two ends of the stream between two nodes, and [`wire`] has its
+//! encoding.
 
 pub(crate) mod receiver;
 mod sender;

@@ -133,7 +133,8 @@ impl StreamTask {
         }
     }
 
-    /// Sends requests and hands out responses until the stream ends. Returns whether it ended for lack of work.
+    /// Sends requests and hands out responses until the stream ends. Returns whether it ended for lack of
+    /// work.
     async fn exchange(
         &mut self,
         requests: UnboundedSender<ForwardRequest>,

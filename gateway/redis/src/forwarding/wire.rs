@@ -1,7 +1,7 @@
 //! Converts batches and their outcomes to the messages of `redis.proto`, and back.
 //!
-//! Replies have their own encoding. RESP would lose the types that only one of its versions tells apart, and a
-//! script's reply may nest deeper than a protobuf message. A value is the byte for its type, a big-endian
+//! Replies have their own encoding. RESP would lose the types that only one of its versions tells apart, and
+//! a script's reply may nest deeper than a protobuf message. A value is the byte for its type, a big-endian
 //! 64-bit number, and then as many bytes, values or pairs as that number says.
 
 use std::collections::BTreeSet;

@@ -19,8 +19,8 @@ use crate::page_cache::PageCache;
 /// The values that one run may guess, and the rows of a commit that are remembered.
 const ROWS_MAX: usize = 1024;
 
-/// A small row without pages. Only the account that has seen it may use it, because even a discarded run could
-/// reveal a deleted value by the time that it takes.
+/// A small row without pages. Only the account that has seen it may use it, because even a discarded run
+/// could reveal a deleted value by the time that it takes.
 #[derive(Clone)]
 pub(crate) struct Hint(Account, Type, Bytes);
 

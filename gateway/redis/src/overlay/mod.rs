@@ -16,6 +16,7 @@
 //! the selected database.
 
 mod collection;
+mod commit;
 mod consumption;
 mod hints;
 mod listing;
@@ -30,13 +31,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use flotilla_client::{Op, Reply};
-use flotilla_env::{Random, Rng};
+use flotilla_client::Reply;
+use flotilla_env::Rng;
 use flotilla_gateway::{Error, Reason};
 pub(super) use flotilla_proto::kv_v1::ValueType as Type;
-use flotilla_proto::kv_v1::op::{Delete, Kind};
-use flotilla_proto::kv_v1::txn::Condition;
-use flotilla_proto::kv_v1::{Compare, Txn};
 use flotilla_server::auth::{Caller, Permission};
 use flotilla_types::keys::{database_key, split_database};
 
@@ -52,7 +50,7 @@ use super::batch::Effects;
 use super::blocking::Served;
 use super::command::{self, Request};
 use super::error;
-use super::expiry::{self, Expiry};
+use super::expiry::Expiry;
 use super::forecast::Forecast;
 use super::limits::{LARGE_TIME_MAX, Limits};
 use super::page_cache::PageCache;
@@ -833,60 +831,6 @@ impl Overlay {
     /// Records that the comparisons of [`Self::to_txn`] have held, with no key missing.
     pub fn mark_validated(&mut self) {
         self.validated.clone_from(&self.observed);
-    }
-
-    /// Returns the transaction that commits the run if `watches` hold too. Returns `None` if none is needed,
-    /// because nothing was written and all observations come from one atomic read or one validation.
-    pub fn to_txn(&self, watches: &[Compare], random: &dyn Random) -> Option<Txn> {
-        let observed =
-            || self.observed.iter().filter_map(|(key, (_, how))| Some((key, *how, self.loaded.get(key)?)));
-        let first_read = observed().next().map(|(.., loaded)| loaded.read);
-        // No read has seen the state of a forecast.
-        let is_as_read = self.forecast.is_none();
-        let is_one_read = is_as_read && observed().all(|(.., loaded)| Some(loaded.read) == first_read);
-        let is_validated =
-            observed().all(|(key, how, _)| self.validated.get(key).is_some_and(|(_, held)| how <= *held));
-        if self.writes.is_empty() && watches.is_empty() && (is_one_read || is_validated) {
-            return None;
-        }
-        // A key that has not changed since `WATCH` has not changed since it was loaded either.
-        let on_keys = watches.iter().filter(|it| !matches!(it.condition, Some(Condition::KeySetVersion(_))));
-        let watched: HashSet<&Bytes> = on_keys.filter(|_| is_as_read).map(|watch| &watch.key).collect();
-        let compares = observed().filter(|(key, ..)| !watched.contains(*key)).map(|(key, how, loaded)| {
-            let condition = match (how, loaded.metadata) {
-                (Observed::Version, Some(stored)) => {
-                    Condition::unchanged(loaded.version, stored.expiry.map_or(0, Expiry::at_ms))
-                }
-                (_, stored) => Condition::Exists(stored.is_some()),
-            };
-            Compare { key: key.clone(), condition: Some(condition) }
-        });
-        let compares = compares.chain(watches.iter().cloned()).collect();
-        let mut ops = Vec::with_capacity(self.writes.len());
-        for (key, write) in &self.writes {
-            let key = key.clone();
-            if matches!(write, Write::PutAndDelete) && !self.is_observed_to_exist(&key) {
-                ops.push(expiry::put(key.clone(), Bytes::new(), None));
-            }
-            match write {
-                Write::Put(Content::String(value), expiry) => {
-                    ops.push(expiry::put(key, value.clone(), *expiry))
-                }
-                Write::Put(Content::Collection(root), expiry) => root.encode(key, *expiry, random, &mut ops),
-                Write::Expire(expiry) => ops.push(expiry::expire(key, *expiry)),
-                Write::Delete | Write::PutAndDelete => ops.push(Kind::Delete(Delete { key })),
-            }
-        }
-        let stale_after_ms =
-            if self.has_observed_time { expiry::stale_after_ms(&ops, self.now_ms) } else { 0 };
-        Some(Txn {
-            compares,
-            then_ops: ops.into_iter().map(|kind| Op { kind: Some(kind) }).collect(),
-            else_ops: Vec::new(),
-            ignores_created: true,
-            stale_after_ms,
-            large_bytes_max: 0,
-        })
     }
 }
 

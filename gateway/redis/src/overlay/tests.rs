@@ -1,5 +1,8 @@
 //! Tests of the overlay's validations and limits.
 
+use flotilla_proto::kv_v1::Compare;
+use flotilla_proto::kv_v1::txn::Condition;
+
 use super::*;
 
 #[test]

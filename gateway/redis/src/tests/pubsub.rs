@@ -217,7 +217,7 @@ async fn subscription_beyond_a_limit_adds_no_name() {
     let server = server();
     let mut client = Client::new(&server);
     assert!(client.run(&format!("subscribe a {}", "b".repeat(4097))).await.contains("up to 4096 bytes"));
-    assert!(client.run(&format!("psubscribe{}", " a".repeat(60_000))).await.contains("another connection"));
+    assert!(client.run(&format!("psubscribe{}", " a".repeat(20_000))).await.contains("distinct patterns"));
     assert_eq!(server.subscriptions().topic_counts(), [0; 3]);
 }
 

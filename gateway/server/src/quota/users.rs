@@ -129,7 +129,8 @@ impl ClientQuota {
         Ok(())
     }
 
-    /// Returns the quota of a connection of `caller` to another node, which forwards its commands on this one.
+    /// Returns the quota of a connection of `caller` to another node, which forwards its commands on this
+    /// one.
     ///
     /// # Errors
     /// Fails like [`Self::log_in`].

@@ -14,7 +14,8 @@ use flotilla_types::shares::{Account, UNMETERED};
 const RETRY_AFTER_MS: u64 = 10;
 
 /// Takes the memory for a request of `bytes`. A large transaction, which may exceed the pool, takes at most
-/// three quarters of it and nothing of its user's share. Small requests then go on, and other large ones wait.
+/// three quarters of it and nothing of its user's share. Small requests then go on, and other large ones
+/// wait.
 pub(super) fn try_acquire(pool: &Resource, account: Account, bytes: usize) -> Result<Permit, Exhausted> {
     match bytes > COMMAND_BYTES_MAX {
         true => pool.try_acquire(UNMETERED, bytes.min(pool.usable() / 4 * 3)),

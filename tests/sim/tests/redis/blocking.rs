@@ -99,7 +99,7 @@ fn oldest_client_of_all_nodes_goes_before_later_writes_and_a_silent_node_is_skip
         assert_eq!(writer.run("RPUSH q last").await, ":1");
         sleep(SETTLE).await;
         assert_eq!(received(&mut clients[7]).await, "q last");
-        sleep(Duration::from_secs(5)).await;
+        sleep(Duration::from_millis(1500)).await;
         run::heal(world);
         assert_eq!(writer.run("RPUSH q later").await, ":1");
         sleep(SETTLE).await;

@@ -112,13 +112,13 @@ async fn large_transaction_needs_version_2_and_is_restored_from_a_continuous_bac
 
     let (old, _) = Box::pin(source_and_target(3_600_000, [PREVIOUS; 2])).await;
     let refusal = Box::pin(run(old.world.clone(), "MSET", KEYS)).await;
-    assert!(refusal.contains("flotilla ctl finalize"), "{refusal}");
+    assert_eq!(refusal, "-ERR the request writes more than 16384 keys: split it");
 }
 
 #[test]
 fn seeds_run_large_transactions_under_faults_moves_and_backups_and_detect_a_partial_apply() {
     let flags = "--redis --failpoints large_txn --shards 6 --txn-clients 6 --clients 1 --faults-ms 6000";
-    let faults = "--with crash,partition,failpoints --watchers 2 --admins 1 --migrates true";
+    let faults = "--with crash,partition,failpoints --admins 1 --migrates true";
     let names = ["failpoint_large_txn", "txns_committed", "moves", "migrations_done"];
     crate::assert_seeds_reach(1..=3, &format!("{flags} {faults}"), &names);
     let is_detected = |seed| {

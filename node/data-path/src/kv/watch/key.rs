@@ -39,8 +39,8 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry delay for a poll that has no memory to wait. Each retry still reads the key.
 const RETRY_AFTER_MS: u64 = 1000;
 
-/// The nodes whose blocked clients take elements of a key. A node stays in it when a write ends its poll early,
-/// so there is no gap before its next poll.
+/// The nodes whose blocked clients take elements of a key. A node stays in it when a write ends its poll
+/// early, so there is no gap before its next poll.
 #[derive(Default)]
 pub(super) struct PollingNodes {
     /// The end of the latest wait, by the hash of the key and the node.
