@@ -197,7 +197,7 @@ async fn forwarded_script_has_its_callers_permissions() {
         let mut forwarded = 0.0;
         for (node, ada) in (1..).zip(&mut clients) {
             let reply = eval(ada, script, &["a/q"]).await;
-            assert!(reply.starts_with("-NOPERM user ada may not read"), "{reply}");
+            assert!(reply.starts_with("-NOPERM access denied: user ada may not read"), "{reply}");
             forwarded += cluster.metric(node, "redis_steps_total{step=\"forward\"}").await;
         }
         if forwarded > 10.0 { Ok(()) } else { Err(format!("{forwarded} forwards")) }

@@ -43,7 +43,9 @@ def pass_job(client, number, primary):
             if client.blpop(f"received:{number}", 1):
                 break
     clients = [it for it in client.client_list() if it["db"] == str(DATABASE)]
-    assert {it["laddr"] for it in clients} == {"%s:%d" % primary}, (primary, clients)
+    # A proxy may be in front of the node.
+    address = redis.Redis(*primary).client_info()["laddr"]
+    assert {it["laddr"] for it in clients} == {address}, (address, clients)
 
 
 while len(sentinel(NODES, "mymaster").discover_slaves("mymaster")) < 2:

@@ -67,7 +67,7 @@ async fn backlog_is_cleaned_up_with_one_request_while_others_write() {
     assert_eq!(beside_writes(&cluster, &["EVAL", DRAIN, "1", "wait"], "RPUSH wait 0").await, ":1");
     client.expect("EXISTS job:1 job:30000", ":0").await;
 
-    fill(&mut client, 100_000, 100_000, "redis.call('zadd', 'delayed', i, i .. ('x'):rep(1000))").await;
+    fill(&mut client, 100_000, 50_000, "redis.call('zadd', 'delayed', i, i .. ('x'):rep(1000))").await;
     let migrate = ["EVAL", MIGRATE, "3", "delayed", "queue", "notify", "100000"];
     assert_eq!(beside_writes(&cluster, &migrate, "ZINCRBY delayed 1000000 later").await, ":100000");
     client.expect("LLEN queue", ":100000").await;
