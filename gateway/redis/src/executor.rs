@@ -23,7 +23,7 @@ use flotilla_gateway::{Call, Error, Gateway, Memory, Reason, TIMEOUT_DEFAULT};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Compare, Txn};
 use flotilla_server::quota::SCRIPT_THREADS;
-use flotilla_types::keys::split_database;
+use flotilla_types::keys::{KEY_HELD_MESSAGE, split_database};
 use flotilla_types::limits::{TXN_OPS_MAX, TxnLimits};
 use flotilla_types::shares::ResourceKind;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
@@ -145,11 +145,13 @@ impl Executor {
         Ok(meter)
     }
 
-    /// Returns whether a window that arrived at `started`, and has run out of time, should go on waiting
-    /// because a large request may have kept its keys busy.
-    pub fn may_have_waited_for_large_request(&self, started: Instant) -> bool {
-        let is_recent = |at: Instant| at.elapsed() < LARGE_TIME_MAX;
-        is_recent(started) && self.0.large_request_at.lock().is_some_and(is_recent)
+    /// Returns whether a batch that has failed with `error` had no effect, and may have run out of time behind
+    /// a large request. One on another node shows only by its reservations.
+    fn may_have_waited_for_large_request(&self, error: &Error) -> bool {
+        let has_large_request =
+            self.0.large_request_at.lock().is_some_and(|at| at.elapsed() < LARGE_TIME_MAX);
+        matches!(error.reason, Reason::Unavailable | Reason::Overloaded)
+            && (has_large_request || error.message.contains(KEY_HELD_MESSAGE))
     }
 
     pub fn new_overlay(&self) -> Overlay {
@@ -215,6 +217,20 @@ impl Executor {
     /// Like [`Self::execute_here`]. With [`Place::Anywhere`], there are no outcomes if a load has shown that
     /// the window belongs on another node.
     pub async fn execute_at(&self, place: Place, window: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
+        let started = Instant::now();
+        loop {
+            let attempt_started = Instant::now();
+            let outcomes = self.execute_once(place, window).await;
+            let Some(BatchOutcome::Failed(error)) = outcomes.first() else { return outcomes };
+            let has_timed_out = attempt_started.elapsed() >= TIMEOUT_DEFAULT / 2;
+            let may_wait = window[0].call.deadline.is_none() && started.elapsed() < LARGE_TIME_MAX;
+            if !(has_timed_out && may_wait && self.may_have_waited_for_large_request(error)) {
+                return outcomes;
+            }
+        }
+    }
+
+    async fn execute_once(&self, place: Place, window: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
         // A batch with watches is a window of its own, because a failed watch fails a whole direct form.
         let end = window.iter().position(|batch| !batch.watches.is_empty());
         let window = &window[..end.map_or(window.len(), |index| index.max(1))];

@@ -136,8 +136,7 @@ impl Queues {
         form: Form,
         place: Place,
     ) -> Vec<BatchOutcome> {
-        let started = Instant::now();
-        let mut deadline = window[0].call.deadline();
+        let deadline = window[0].call.deadline();
         loop {
             let (outcomes, receiver) = oneshot::channel();
             let waiter = Waiter {
@@ -158,13 +157,7 @@ impl Queues {
                 let error = Error::new(Reason::OutcomeUnknown, "the node shut down during the request");
                 Some(vec![BatchOutcome::Failed(error); window.len()])
             });
-            if let Some([BatchOutcome::Failed(error), ..]) = outcomes.as_deref()
-                && *error == contended()
-                && window[0].call.deadline.is_none()
-                && executor.may_have_waited_for_large_request(started)
-            {
-                deadline = window[0].call.deadline();
-            } else if let Some(outcomes) = outcomes {
+            if let Some(outcomes) = outcomes {
                 return outcomes;
             }
         }

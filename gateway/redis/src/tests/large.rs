@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_client::{Code, Reply};
 use flotilla_env::memory::{LIMIT_BYTES_DEFAULT, LIMIT_BYTES_MIN};
 use flotilla_gateway::TIMEOUT_DEFAULT;
 use flotilla_server::quota::NodeQuota;
 use flotilla_types::cluster_version::SECOND;
+use flotilla_types::keys::KEY_HELD_MESSAGE;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -152,6 +154,22 @@ fn slow_large_request_renews_its_leases_and_the_next_writer_outlasts_it() {
     assert_eq!(outcome, BatchOutcome::Done(vec![Value::Integer(0)]));
     assert!(waited > TIMEOUT_DEFAULT, "{waited:?}");
     assert!(client.runtime.block_on(renewals).expect("no panic") > 2);
+}
+
+#[test]
+fn write_outlasts_the_reservation_of_another_node_but_no_other_overload() {
+    for (message, outlasts) in [(KEY_HELD_MESSAGE, true), ("busy", false)] {
+        let client = client();
+        client.store.0.lock().refusal = Some(Reply::refused(Code::Overloaded, message));
+        let store = client.store.clone();
+        client.runtime.spawn(async move {
+            sleep(3 * TIMEOUT_DEFAULT).await;
+            store.0.lock().refusal = None;
+        });
+        let executor = client.state.borrow().executor().clone();
+        let outcome = client.runtime.block_on(execute(&executor, batch(&["set k v"])));
+        assert_eq!(outcome == BatchOutcome::Done(vec![Value::OK]), outlasts, "{outcome:?}");
+    }
 }
 
 #[test]

@@ -66,6 +66,8 @@ pub(super) struct State {
     pub reserved: BTreeSet<Bytes>,
     /// If set, writes are refused as during a freeze, with this `retry_after_ms`.
     pub freeze_retry_ms: Option<u64>,
+    /// If set, all requests are refused with this reply.
+    pub refusal: Option<Reply>,
     /// What other clients do after each load.
     pub after_load: Option<fn(&mut State)>,
 }
@@ -244,7 +246,9 @@ impl State {
         let mut replies = Vec::new();
         for tagged in CommandStreamRequest::decode_from(message).expect("commands").commands {
             let command = tagged.command.expect("a command");
-            let reply = Reply { gid: command.gid, ..self.execute(&command.op.expect("an operation")) };
+            let op = command.op.expect("an operation");
+            let reply =
+                Reply { gid: command.gid, ..self.refusal.clone().unwrap_or_else(|| self.execute(&op)) };
             replies.push(TaggedReply { tag: tagged.tag, reply: Some(reply) });
         }
         CommandStreamResponse { replies }.to_bytes().to_vec()
