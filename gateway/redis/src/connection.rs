@@ -450,8 +450,9 @@ impl<'a> Connection<'a> {
         self.input.len() >= bytes_max
     }
 
+    /// After `MULTI`, the connection would wait for the memory of its own queue.
     fn needs_memory(&self) -> bool {
-        !self.has_waited_for_memory && self.parser.announced_bytes() > LARGE_BYTES
+        !self.is_in_multi && !self.has_waited_for_memory && self.parser.announced_bytes() > LARGE_BYTES
     }
 
     /// Reads once, if more input is wanted. Returns whether anything happened.

@@ -145,8 +145,8 @@ impl Executor {
         Ok(meter)
     }
 
-    /// Returns whether a batch that has failed with `error` had no effect, and may have run out of time behind
-    /// a large request. One on another node shows only by its reservations.
+    /// Returns whether a batch that has failed with `error` had no effect, and may have run out of time
+    /// behind a large request. One on another node shows only by its reservations.
     fn may_have_waited_for_large_request(&self, error: &Error) -> bool {
         let has_large_request =
             self.0.large_request_at.lock().is_some_and(|at| at.elapsed() < LARGE_TIME_MAX);

@@ -31,6 +31,22 @@ async fn info_omits_only_the_key_counts_while_groups_are_down() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn transaction_queues_large_values_without_waiting_for_its_own_memory() {
+    let info = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
+    let server = RedisServer::new(&silent_gateway(), Access::new(Enforcement::Off), info);
+    let (client, stream) = duplex(64 * 1024);
+    tokio::spawn(server.serve_in_memory(stream, ClientQuota::standalone(), CancellationToken::new()));
+    let mut lines = BufReader::new(client).lines();
+    let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1048576\r\n{}\r\n", "x".repeat(1 << 20));
+    let started = Instant::now();
+    for (command, reply) in [("MULTI\r\n", "+OK")].into_iter().chain([(set.as_str(), "+QUEUED"); 40]) {
+        lines.get_mut().write_all(command.as_bytes()).await.unwrap();
+        assert_eq!(lines.next_line().await.unwrap().as_deref(), Some(reply));
+    }
+    assert_eq!(started.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
 async fn command_in_transit_does_not_run_behind_a_transient_error() {
     for (before, after) in [
         ("GET a\r\n", "PING\r\n"),

@@ -114,12 +114,15 @@ impl Incoming {
         {
             return None;
         }
-        self.message.extend_from_slice(&fragment.data);
+        let is_large = self.message.len() > COMMAND_BYTES_MAX;
+        let is_copied = self.message.len() + fragment.data.len() > self.message.capacity();
+        blocking_if(is_large && is_copied, || self.message.extend_from_slice(&fragment.data));
         if !fragment.is_last {
             return Some(Vec::new());
         }
         // The entries keep this buffer alive, so it must have no spare capacity.
-        let message = Bytes::from(std::mem::take(&mut self.message).into_boxed_slice());
+        let message =
+            Bytes::from(blocking_if(is_large, || std::mem::take(&mut self.message).into_boxed_slice()));
         Some(pb::Appends::decode(message).ok()?.appends)
     }
 }
