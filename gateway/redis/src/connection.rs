@@ -59,7 +59,7 @@ use super::executor::Executor;
 use super::limits::request_bytes_max;
 use super::metrics::RedisMetrics;
 use super::output::Output;
-use super::parser::{Parser, ProtocolError, Sender, request_bytes};
+use super::parser::{Parser, ProtocolError, REQUEST_BYTES_MAX, Sender, request_bytes};
 use super::pipeline::{Completion, Pipeline};
 use super::preview::{self, Preview};
 use super::pubsub::{Subscriber, Subscriptions};
@@ -258,7 +258,8 @@ struct Connection<'a> {
     /// Copies of the connection's state, which a barrier borrows while it runs.
     protocol: Protocol,
     is_authenticated: bool,
-    is_in_multi: bool,
+    /// Whether the commands that are queued after `MULTI` exceed an ordinary request.
+    has_large_queue: bool,
 }
 
 impl<'a> Connection<'a> {
@@ -290,7 +291,7 @@ impl<'a> Connection<'a> {
             stall: None,
             protocol: Protocol::default(),
             is_authenticated: false,
-            is_in_multi: false,
+            has_large_queue: false,
         }
     }
 
@@ -435,7 +436,7 @@ impl<'a> Connection<'a> {
 
     /// After `MULTI`, the replies are short, and only reading on until `EXEC` frees the queue's memory.
     fn lacks_memory(&self) -> bool {
-        !self.is_in_multi && !self.quota.has_memory(0)
+        !self.has_large_queue && !self.quota.has_memory(0)
     }
 
     /// A read does not fail for lack of memory, so a connection that is short of it runs one command at a
@@ -450,9 +451,9 @@ impl<'a> Connection<'a> {
         self.input.len() >= bytes_max
     }
 
-    /// After `MULTI`, the connection would wait for the memory of its own queue.
+    /// With a large queue, the connection would wait for its own memory.
     fn needs_memory(&self) -> bool {
-        !self.is_in_multi && !self.has_waited_for_memory && self.parser.announced_bytes() > LARGE_BYTES
+        !self.has_large_queue && !self.has_waited_for_memory && self.parser.announced_bytes() > LARGE_BYTES
     }
 
     /// Reads once, if more input is wanted. Returns whether anything happened.
@@ -515,7 +516,7 @@ impl<'a> Connection<'a> {
         self.has_waited_for_memory = false;
         let bytes = request_bytes(&arguments);
         let (command, step) = dispatch::admit(state, arguments);
-        self.is_in_multi = state.transaction.queued().is_some();
+        self.has_large_queue = state.transaction.queued_bytes() > REQUEST_BYTES_MAX;
         // The client cannot receive the reply, and the read could be of a large value.
         if self.socket_state == SocketState::Failed
             && command.is_some_and(|it| it.flags.contains(Flags::READONLY))

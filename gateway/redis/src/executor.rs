@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::batch::{self, Action, AtomicBatch, BatchOutcome};
-use super::blocking::{Blocking, Wait};
+use super::blocking::{Blocking, Wait, may_block};
 use super::forwarding::{Forwarding, Route};
 use super::group_commit::{Form, Place, Queues};
 use super::limits::{self, LARGE_TIME_MAX, Limits};
@@ -148,10 +148,13 @@ impl Executor {
     /// Returns whether a batch that has failed with `error` had no effect, and may have run out of time
     /// behind a large request. One on another node shows only by its reservations.
     fn may_have_waited_for_large_request(&self, error: &Error) -> bool {
-        let has_large_request =
-            self.0.large_request_at.lock().is_some_and(|at| at.elapsed() < LARGE_TIME_MAX);
+        let mut seen_at = self.0.large_request_at.lock();
+        // The windows that queue behind this batch run out of time too, with another error.
+        if error.message.contains(KEY_HELD_MESSAGE) {
+            *seen_at = Some(Instant::now());
+        }
         matches!(error.reason, Reason::Unavailable | Reason::Overloaded)
-            && (has_large_request || error.message.contains(KEY_HELD_MESSAGE))
+            && seen_at.is_some_and(|at| at.elapsed() < LARGE_TIME_MAX)
     }
 
     pub fn new_overlay(&self) -> Overlay {
@@ -223,7 +226,10 @@ impl Executor {
             let outcomes = self.execute_once(place, window).await;
             let Some(BatchOutcome::Failed(error)) = outcomes.first() else { return outcomes };
             let has_timed_out = attempt_started.elapsed() >= TIMEOUT_DEFAULT / 2;
-            let may_wait = window[0].call.deadline.is_none() && started.elapsed() < LARGE_TIME_MAX;
+            // The client of a blocking command may have left meanwhile, and would lose the element.
+            let may_pop = batch::actions(window).any(|action| may_block(&action.request));
+            let may_wait =
+                !may_pop && window[0].call.deadline.is_none() && started.elapsed() < LARGE_TIME_MAX;
             if !(has_timed_out && may_wait && self.may_have_waited_for_large_request(error)) {
                 return outcomes;
             }

@@ -31,8 +31,8 @@ impl LargeRequest {
         if conflicts == 0 && keys.len() > FIRST_RESERVED_KEYS_MAX {
             return false;
         }
-        let room = FIRST_RESERVED_KEYS_MAX - self.reserved.len();
-        self.reserved.extend(keys.iter().take(room).cloned());
+        let capacity = FIRST_RESERVED_KEYS_MAX - self.reserved.len();
+        self.reserved.extend(keys.iter().take(capacity).cloned());
         self.renewed_at.get_or_insert_with(Instant::now);
         true
     }

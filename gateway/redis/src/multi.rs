@@ -62,6 +62,11 @@ impl Transaction {
         self.queue.as_ref().map(Vec::len)
     }
 
+    /// Returns the size of the queued commands.
+    pub fn queued_bytes(&self) -> usize {
+        self.queued_bytes
+    }
+
     /// Returns the database of the last valid `SELECT` in the queue.
     pub fn selected_database(&self) -> Option<u8> {
         self.selected_database

@@ -202,7 +202,7 @@ fn merge_branch(txn: &Txn, succeeded: bool, shards: u32, replies: &BTreeMap<Shar
         replies.iter().map(|(shard, reply)| (*shard, (*reply, reply.results.iter()))).collect();
     let mut results = Vec::with_capacity(txn.branch(succeeded).len());
     let mut read_bytes = 0;
-    // So many results count in full, which keeps their session row as small as that of any other transaction.
+    // Packed results count in full, which keeps their session row as small as that of any other transaction.
     let is_packed = txn.branch(succeeded).len() > TXN_OPS_MAX;
     for (index, op) in txn.branch(succeeded).iter().enumerate() {
         let Some((reply, rest)) = op.key().and_then(|key| unread.get_mut(&shard_of_key(key, shards))) else {

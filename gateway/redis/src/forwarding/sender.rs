@@ -68,7 +68,15 @@ impl Sender {
         }
         let mut cancellation = Cancellation { tag, stream: Some(stream) };
         let response = match wait {
-            Some(wait) => wait.interrupted.run_until_cancelled(&mut receiver).await,
+            Some(wait) => tokio::select! {
+                biased;
+                response = wait.interrupted.run_until_cancelled(&mut receiver) => response,
+                // The stream ends after the drain, so the wait must end during it.
+                () = self.gateway.draining() => {
+                    wait.interrupted.cancel();
+                    None
+                }
+            },
             None => Some((&mut receiver).await),
         };
         if let Some(response) = response {

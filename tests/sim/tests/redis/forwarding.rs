@@ -9,7 +9,7 @@ use flotilla_sim::host::Crash;
 use flotilla_sim::run;
 use flotilla_sim::world::World;
 use futures::future::{join, join_all};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::keyspace::Connection;
 use crate::scripted;
@@ -93,6 +93,17 @@ fn graceful_shutdown_of_a_sender_answers_its_forwarded_writes() {
     with_cluster(async |world, _| {
         let (replies, closed) = increment_around(world, async || assert!(world.stop(4))).await;
         assert_eq!((replies.last().copied(), closed), (Some(replies.len() as u64), CLIENTS / 3));
+    });
+}
+
+#[test]
+fn forwarded_wait_does_not_delay_the_shutdown_of_its_node() {
+    with_cluster(async |world, _| {
+        let mut worker = Connection::open(world, 4).await;
+        worker.send("BLPOP q 0").await;
+        sleep(Duration::from_secs(3)).await;
+        assert!(world.stop(4));
+        assert_eq!(timeout(Duration::from_secs(1), worker.read_line()).await.as_deref(), Ok(""));
     });
 }
 
