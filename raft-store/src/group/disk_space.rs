@@ -54,7 +54,7 @@ const COMPRESSION_RATIO_MIN: f64 = 0.125;
 /// is enough for the compaction of a slice.
 const GROWTH_DIVISOR: u64 = 4;
 /// The shortest time between two stops of a replica whose compactions keep running out of space.
-const REOPEN_INTERVAL: Duration = Duration::from_secs(60);
+const REOPEN_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The other members whose disk is under pressure, as of their latest replies, and since when.
 #[derive(Default)]
