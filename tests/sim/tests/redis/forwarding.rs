@@ -37,6 +37,7 @@ async fn increment(world: &Arc<World>, goes_on: impl Fn(usize) -> bool) -> (Vec<
         while goes_on(replies.len()) {
             match &*connection.run(&format!("EVALSHA {sha} 1 h")).await {
                 "" => return (replies, 1),
+                reply if reply.starts_with("-CLUSTERDOWN this node is shutting down") => return (replies, 1),
                 reply => replies.push(reply[1..].parse::<u64>().expect(reply)),
             }
         }

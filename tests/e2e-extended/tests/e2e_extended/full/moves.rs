@@ -281,10 +281,10 @@ async fn rebalance_equalizes_group_sizes() {
     };
     let plan = dry_run_rebalance().await;
     assert_eq!(plan["moved"], 0, "{plan}");
-    assert!(
-        plan["before"]["heaviest"].as_f64() > Some(1.3) && plan["after"]["heaviest"].as_f64() < Some(1.2),
-        "{plan}"
-    );
+    assert!(plan["before"]["heaviest"].as_f64() > Some(1.3), "{plan}");
+    // `after` also reflects the traffic of the puts above, of which a report may have seen only a part.
+    let moved_fraction = plan["bytes"].as_f64().zip(plan["groups"][0]["bytes"].as_f64()).map(|(a, b)| a / b);
+    assert!(moved_fraction.is_some_and(|fraction| (0.4..0.6).contains(&fraction)), "{plan}");
     let before = cluster.config(&client).await;
     let output = cluster.flotilla(&["ctl", "rebalance"]).await.expect(0, &["shards moved"]);
     let balanced = cluster.wait_settled(&client).await;
