@@ -279,10 +279,19 @@ async fn rebalance_equalizes_group_sizes() {
         })
         .await
     };
-    let plan = dry_run_rebalance().await;
+    // The plan also weighs the traffic of the puts above, of which a report may have seen only a part.
+    let plan =
+        flotilla_e2e::cluster::eventually("the traffic has faded", Duration::from_secs(120), async || {
+            let plan = dry_run_rebalance().await;
+            let has_faded = plan["groups"][0]["ops_per_s"].as_f64() < Some(1.0);
+            if has_faded { Ok(plan) } else { Err(format!("{plan}")) }
+        })
+        .await;
     assert_eq!(plan["moved"], 0, "{plan}");
-    assert!(plan["before"]["heaviest"].as_f64() > Some(1.3), "{plan}");
-    // `after` also reflects the traffic of the puts above, of which a report may have seen only a part.
+    assert!(
+        plan["before"]["heaviest"].as_f64() > Some(1.3) && plan["after"]["heaviest"].as_f64() < Some(1.2),
+        "{plan}"
+    );
     let moved_fraction = plan["bytes"].as_f64().zip(plan["groups"][0]["bytes"].as_f64()).map(|(a, b)| a / b);
     assert!(moved_fraction.is_some_and(|fraction| (0.4..0.6).contains(&fraction)), "{plan}");
     let before = cluster.config(&client).await;
