@@ -138,10 +138,11 @@ pub fn plan(
         let shortage = view.replicas_short_of_space(group, &loads).map(|(_, rank)| rank).max();
         (is_intact, Reverse(shortage.filter(|_| is_intact)), view.fault_tolerance(group), group.gid)
     });
+    let zones = view.usable_zones();
     let mut sources = BTreeSet::new();
     let mut waiting = None;
     for group in groups {
-        let change = view.next_change(group, &loads).and_then(|change| {
+        let change = view.next_change(group, &loads, &zones).and_then(|change| {
             let deferred = change
                 .as_ref()
                 .filter(|change| change.remove != 0 && view.health(change.remove) != Health::Lost)
@@ -466,7 +467,12 @@ impl PlacementView<'_> {
 
     /// Returns the group's most urgent replica change, or a blocker if it needs a replica change that is
     /// impossible now.
-    fn next_change(&self, group: &GroupRecord, loads: &NodeLoads) -> Result<Option<ChangeReplicas>, String> {
+    fn next_change(
+        &self,
+        group: &GroupRecord,
+        loads: &NodeLoads,
+        zones: &[&NodeRecord],
+    ) -> Result<Option<ChangeReplicas>, String> {
         if let Some(change) = self.remove_surplus_replica(group, loads) {
             return Ok(Some(change));
         }
@@ -480,7 +486,7 @@ impl PlacementView<'_> {
             return Ok(self
                 .move_for_space(group, loads)
                 .or_else(|| self.add_missing_replica(group, loads))
-                .or_else(|| self.fix_zone_conflict(group, loads)));
+                .or_else(|| self.fix_zone_conflict(group, loads, zones)));
         };
         let gid = group.gid;
         if self.fault_tolerance(group) < 0 {
@@ -594,13 +600,29 @@ impl PlacementView<'_> {
         self.candidates(group, loads).min_by_key(order).map(|record| record.node)
     }
 
+    /// Returns one node of each zone that has a node which is alive and not drained.
+    fn usable_zones(&self) -> Vec<&NodeRecord> {
+        let usable =
+            self.registry.nodes.iter().filter(|it| !it.drained && self.health(it.node) == Health::Alive);
+        usable.map(|record| (&record.zone, record)).collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+
     /// Returns a replica change that moves a replica from the zone with the most of the group's replicas to
-    /// one with at least two fewer.
-    fn fix_zone_conflict(&self, group: &GroupRecord, loads: &NodeLoads) -> Option<ChangeReplicas> {
+    /// one of the [usable](Self::usable_zones) `zones` with at least two fewer.
+    fn fix_zone_conflict(
+        &self,
+        group: &GroupRecord,
+        loads: &NodeLoads,
+        zones: &[&NodeRecord],
+    ) -> Option<ChangeReplicas> {
         let nodes = group.nodes();
         let in_zone = |node: u64| self.registry.count_in_zone_of(node, &nodes);
         let conflicts = nodes.iter().copied().filter(|node| in_zone(*node) > 1);
         let from = conflicts.max_by_key(|node| (in_zone(*node), loads.of(*node).source_rank(), *node))?;
+        // With too few zones, every group has a conflict for good, and must not examine every node.
+        if zones.iter().all(|zone| self.replicas_in_zone(&group.replicas, zone) + 2 > in_zone(from)) {
+            return None;
+        }
         let to = self.best_target(group, &group.replicas, loads)?;
         let is_healthy =
             self.fault_tolerance(group) >= 0 && self.replica_health(group, from) == Health::Alive;
