@@ -59,7 +59,7 @@ impl<T, U: RpcMessage> Decoder for ReservingCodec<T, U> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        leave_worker_if_large::<U, _>(buffer.remaining(), || decode(buffer)).map(Some)
+        decode(buffer).map(Some)
     }
 }
 
@@ -84,6 +84,10 @@ fn leave_worker_if_large<M: 'static, T>(bytes: usize, work: impl FnOnce() -> T) 
 /// Decodes a message, and refuses a request that has unknown or too many fields.
 pub(crate) fn decode<U: RpcMessage>(buffer: &mut impl Buf) -> Result<U, Status> {
     let encoded = buffer.copy_to_bytes(buffer.remaining());
+    leave_worker_if_large::<U, _>(encoded.len(), || decode_checked(encoded))
+}
+
+fn decode_checked<U: RpcMessage>(encoded: Bytes) -> Result<U, Status> {
     let fields_max = if may_be_large::<U>() { LARGE_REQUEST_FIELDS_MAX } else { REQUEST_FIELDS_MAX };
     // A field takes two steps: its tag, and its value or length.
     let steps = if U::SCHEMA.is_some() { 2 * fields_max + 1 } else { usize::MAX };
@@ -143,14 +147,16 @@ impl<T: Message + 'static, U> Encoder for ReservingCodec<T, U> {
     type Error = Status;
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let bytes = if may_be_large::<T>() { message.encoded_len() } else { 0 };
-        leave_worker_if_large::<T, _>(bytes, move || encode(&message, buffer));
+        encode(message, buffer);
         Ok(())
     }
 }
 
 /// Reserves space for a message and encodes it.
-pub(crate) fn encode(message: &impl Message, buffer: &mut EncodeBuf<'_>) {
-    buffer.reserve(message.encoded_len());
-    message.encode_raw(buffer);
+pub(crate) fn encode<T: Message + 'static>(message: T, buffer: &mut EncodeBuf<'_>) {
+    let bytes = message.encoded_len();
+    leave_worker_if_large::<T, _>(bytes, move || {
+        buffer.reserve(bytes);
+        message.encode_raw(buffer);
+    });
 }

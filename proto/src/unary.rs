@@ -25,7 +25,7 @@ pub(crate) struct Incoming(Box<dyn Any + Send + Sync>);
 pub(crate) struct Outgoing(Box<dyn FnOnce(&mut EncodeBuf<'_>) + Send + Sync>);
 
 fn outgoing(message: impl Message + 'static) -> Outgoing {
-    Outgoing(Box::new(move |buffer| codec::encode(&message, buffer)))
+    Outgoing(Box::new(move |buffer| codec::encode(message, buffer)))
 }
 
 fn downcast<M: 'static>(message: Incoming) -> M {
