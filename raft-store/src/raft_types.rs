@@ -56,6 +56,11 @@ impl Commands {
     pub fn len(&self) -> usize {
         self.batch.len() + self.sst.len()
     }
+
+    /// Returns whether the log [sideloads](crate::log::sideload) the batch, in the place of an SST.
+    pub fn is_large(&self) -> bool {
+        self.sst.is_empty() && self.batch.len() >= crate::log::sideload::LARGE_BATCH_BYTES_MIN
+    }
 }
 
 impl fmt::Debug for Commands {

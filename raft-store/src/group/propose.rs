@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::blocking::blocking_if;
+use flotilla_env::blocking::{blocking, blocking_if};
 use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_env::memory::Share;
 use flotilla_env::resource::{Permit, Resource};
@@ -38,6 +38,7 @@ use super::linger::{Linger, NodeLinger};
 use super::options::{GroupLimits, large_work_time};
 use super::outage::{Outage, OutageReporter};
 use super::status::{RaftState, Role};
+use crate::disk::Disk;
 use crate::error::{LeaderInfo, ProposeError, error_chain};
 use crate::log::writer::LogWriter;
 use crate::metrics::StoreMetrics;
@@ -320,7 +321,8 @@ impl<M: StateMachine> ProposalBatcher<M> {
                         // An entry with an SST has exactly one command.
                         let report = self.outages.report(&self.raft, &peers).filter(|_| entry[0].sst.is_empty());
                         let timeout = self.timeout + large_work_time(bytes);
-                        let written = propose_entry(self.raft.clone(), peers, report, entry, timeout);
+                        let disk = self.outages.store.disk().clone();
+                        let written = propose_entry(self.raft.clone(), peers, disk, report, entry, timeout);
                         let outcome = move |is_applied: bool| {
                             drop(permit);
                             (commands, bytes, now.elapsed(), is_applied)
@@ -392,6 +394,7 @@ fn count_commands<'p, M: StateMachine>(proposals: impl IntoIterator<Item = &'p P
 async fn propose_entry<M: StateMachine>(
     raft: Raft,
     peers: PeerClients,
+    disk: Arc<dyn Disk>,
     report: Option<(Outage, Bytes)>,
     mut entry: Vec<Proposal<M>>,
     timeout: Duration,
@@ -407,7 +410,7 @@ async fn propose_entry<M: StateMachine>(
     let (outage, report) = report.unzip();
     let batch = pb::CommandBatch { commands: report.into_iter().chain(commands).collect() };
     let sst = entry.first_mut().map(|proposal| std::mem::take(&mut proposal.sst)).unwrap_or_default();
-    let mut write = std::pin::pin!(write_to_raft::<M>(raft, batch, sst));
+    let mut write = std::pin::pin!(write_to_raft::<M>(raft, &*disk, batch, sst));
     let written = loop {
         let written = tokio::time::timeout(timeout, &mut write).await;
         // A retry would send the entry over the slow link a second time.
@@ -434,13 +437,21 @@ async fn propose_entry<M: StateMachine>(
     is_applied
 }
 
-async fn write_to_raft<M: StateMachine>(raft: Raft, batch: pb::CommandBatch, sst: Bytes) -> ProposeResult<M> {
+async fn write_to_raft<M: StateMachine>(
+    raft: Raft,
+    disk: &dyn Disk,
+    batch: pb::CommandBatch,
+    sst: Bytes,
+) -> ProposeResult<M> {
     let count = batch.commands.len();
     let (responder, applied) = ProgressResponder::<C, _>::complete_only();
     let encoded = blocking_if(batch.encoded_len() > COMMAND_BYTES_MAX, || batch.encode_to_vec());
-    let commands = Commands { batch: encoded.into(), sst };
+    let mut commands = Commands { batch: encoded.into(), sst };
     // Otherwise this copy would stay in memory until the entry is applied.
     drop(batch);
+    if commands.is_large() {
+        commands.batch = blocking(|| disk.stage_sst(commands.batch.clone()));
+    }
     if raft.write(commands).responder(responder).await.is_err() {
         return Err(ProposeError::Stopped);
     }

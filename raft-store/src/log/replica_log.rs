@@ -20,7 +20,6 @@ use flotilla_env::blocking::blocking_if;
 use flotilla_env::failpoints::Failpoints;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::WriteOp;
-use flotilla_types::limits::COMMAND_BYTES_MAX;
 use flotilla_types::mutants::{self, Mutant};
 use parking_lot::Mutex;
 
@@ -250,18 +249,20 @@ impl ReplicaLog {
         for mut entry in entries {
             let key = LogKey::Entry(self.id, entry.log_id.index).encode();
             let mut stored = convert::entry_to_pb(&entry);
-            let sst = std::mem::take(&mut stored.sst);
-            let sst_bytes = sst.len();
-            if !sst.is_empty() {
-                stored.sst_crc32c = Some(crc32c::crc32c(&sst));
-                ops.push(WriteOp::Put { key: self.sst_key(&entry.log_id).into(), value: sst });
+            let sst_bytes = stored.sst.len();
+            let is_large = matches!(&entry.payload, Payload::Normal(commands) if commands.is_large());
+            let sideloaded = match &mut stored.payload {
+                Some(pb::entry::Payload::Commands(batch)) if is_large => std::mem::take(batch),
+                _ => std::mem::take(&mut stored.sst),
+            };
+            let large_bytes = if is_large { sideloaded.len() } else { 0 };
+            if !sideloaded.is_empty() {
+                self.writer.large_work_bytes.fetch_max(large_bytes, Ordering::Relaxed);
+                stored.sst_crc32c = Some(blocking_if(is_large, || crc32c::crc32c(&sideloaded)));
+                ops.push(WriteOp::Put { key: self.sst_key(&entry.log_id).into(), value: sideloaded });
             }
-            let is_large = prost::Message::encoded_len(&stored) > COMMAND_BYTES_MAX;
-            let value = blocking_if(is_large, || encode_record(&key, &stored));
-            if is_large {
-                self.writer.large_work_bytes.fetch_max(value.len(), Ordering::Relaxed);
-            }
-            appended_bytes += value.len() + sst_bytes / SST_BYTES_DIVISOR;
+            let value = encode_record(&key, &stored);
+            appended_bytes += value.len() + large_bytes + sst_bytes / SST_BYTES_DIVISOR;
             // A follower's entry is a slice of a message with the entries of many groups. In the cache, it
             // would keep that whole message in memory.
             if let Payload::Normal(commands) = &mut entry.payload
@@ -269,7 +270,7 @@ impl ReplicaLog {
             {
                 commands.batch = Bytes::copy_from_slice(&commands.batch);
             }
-            cached.push((entry, value.len() + sst_bytes, sst_bytes));
+            cached.push((entry, value.len() + large_bytes + sst_bytes, sst_bytes));
             ops.push(WriteOp::Put { key: key.into(), value });
         }
         let mut state = self.state.lock();
@@ -446,8 +447,12 @@ impl ReplicaLog {
             if !full {
                 let mut stored = decode_record::<pb::Entry>(key, &Bytes::copy_from_slice(value))?;
                 if let Some(crc) = stored.sst_crc32c.take() {
-                    stored.sst = self.read_sst(stored.log_id.as_ref(), crc)?;
-                    bytes += stored.sst.len();
+                    let sideloaded = self.read_sst(stored.log_id.as_ref(), crc)?;
+                    bytes += sideloaded.len();
+                    match &mut stored.payload {
+                        Some(pb::entry::Payload::Commands(batch)) if batch.is_empty() => *batch = sideloaded,
+                        _ => stored.sst = sideloaded,
+                    }
                 }
                 let entry = convert::entry_from_pb(stored)
                     .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;

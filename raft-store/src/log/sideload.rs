@@ -6,6 +6,10 @@
 //!
 //! All groups of a node wait for the one log writer. The task that builds or receives an SST may therefore
 //! write it first under a temporary name ([`SideloadDir::stage`]), so that the writer only renames it.
+//!
+//! The commands of a large entry are stored and staged in the same way, as if they were its SST. Writing them
+//! to the log database would copy them four times, and for that long no group of the node could acknowledge
+//! an entry or a heartbeat.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -15,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use flotilla_types::limits::COMMAND_BYTES_MAX;
 use flotilla_types::{WriteBatch, WriteOp};
 use parking_lot::Mutex;
 
@@ -28,6 +33,11 @@ const STAGED_PREFIX: &str = "staged-";
 /// Larger SSTs are not staged. They occur only when there is no client traffic to delay, and then it is
 /// faster for the leader and its followers to write them in parallel, each in its log writer.
 const STAGED_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// The size from which an entry's commands are sideloaded. Release 0.1.0 could not read them, and no entry of
+/// its cluster version is as large.
+pub(crate) const LARGE_BATCH_BYTES_MIN: usize = COMMAND_BYTES_MAX + 1024 * 1024;
+/// The size of one direct write. The log's fsyncs get their turn between two of them.
+const WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
 const SUFFIX: &str = ".sst";
 /// Direct I/O requires the length and the buffer address to be multiples of the sector size. Few disks have
 /// sectors larger than this.
@@ -92,10 +102,8 @@ impl SideloadDir {
     /// error.
     pub fn stage(&self, sst: Bytes) -> Bytes {
         let dir = self.dir.lock().clone();
-        if sst.len() > STAGED_BYTES_MAX
-            || self.bulk_loaders.load(Ordering::Relaxed) > 0
-            || dir == Path::new("")
-        {
+        let is_bulk = sst.len() > STAGED_BYTES_MAX || self.bulk_loaders.load(Ordering::Relaxed) > 0;
+        if (is_bulk && sst.len() < LARGE_BATCH_BYTES_MIN) || dir == Path::new("") {
             return sst;
         }
         let staging = &self.staging;
@@ -223,6 +231,11 @@ impl SideloadedSsts {
     /// which matters because a data database may hold a hard link to it.
     fn write(&self, key: &Bytes, sst: &[u8]) -> io::Result<()> {
         let name = self.dir.join(file_name(key));
+        // A batch is written again after a full disk, which has no room for a second copy.
+        let is_known = self.keys.lock().contains(key);
+        if is_known && fs::read(&name).is_ok_and(|stored| stored == sst) {
+            return Ok(());
+        }
         // If the removal fails too, the next start deletes the staged file.
         let rename = |staged| fs::rename(&staged, &name).inspect_err(|_| drop(fs::remove_file(&staged)));
         if self.sideload_dir.staging.take(sst).is_none_or(|staged: PathBuf| rename(staged).is_err()) {
@@ -234,7 +247,7 @@ impl SideloadedSsts {
 
     fn write_temp_file(&self, sst: &[u8]) -> io::Result<PathBuf> {
         let temp_path = self.dir.join(TEMP_FILE_NAME);
-        write_file(&temp_path, sst, self.fsync)?;
+        write_file(&temp_path, sst, self.fsync).inspect_err(|_| drop(fs::remove_file(&temp_path)))?;
         Ok(temp_path)
     }
 
@@ -271,13 +284,14 @@ fn write_file(path: &Path, bytes: &[u8], fsync: bool) -> io::Result<()> {
 fn write_direct(path: &Path, bytes: &[u8]) -> io::Result<File> {
     let mut file = File::create(path)?;
     flotilla_env::platform::enable_direct_io(&file)?;
-    let padded = bytes.len().next_multiple_of(SECTOR_BYTES);
-    let mut buffer: Vec<u8> = Vec::with_capacity(padded + SECTOR_BYTES);
+    let mut buffer: Vec<u8> = Vec::with_capacity(bytes.len().min(WRITE_BYTES_MAX) + 2 * SECTOR_BYTES);
     let begin = buffer.as_ptr().addr().wrapping_neg() % SECTOR_BYTES;
-    buffer.resize(begin, 0);
-    buffer.extend_from_slice(bytes);
-    buffer.resize(begin + padded, 0);
-    file.write_all(&buffer[begin..])?;
+    for chunk in bytes.chunks(WRITE_BYTES_MAX) {
+        buffer.resize(begin, 0);
+        buffer.extend_from_slice(chunk);
+        buffer.resize(begin + chunk.len().next_multiple_of(SECTOR_BYTES), 0);
+        file.write_all(&buffer[begin..])?;
+    }
     file.set_len(bytes.len() as u64)?;
     Ok(file)
 }
@@ -334,6 +348,9 @@ mod tests {
         let staged = files();
         write(&ssts, |batch| batch.put(key(1), sst.clone()));
         assert_eq!((files(), staged.len()), (staged, 1), "the staged file is renamed, not rewritten");
+        let placed = files();
+        write(&ssts, |batch| batch.put(key(1), sst.clone()));
+        assert_eq!(files(), placed, "a batch that is repeated needs no space");
         // An SST that is appended a second time, or a slice of one, has no staged file. The log writer writes
         // it.
         let other = sideload_dir.stage(Bytes::from(vec![3; 100]));
@@ -374,7 +391,7 @@ mod tests {
         let sideload_dir = SideloadDir::default();
         let ssts =
             SideloadedSsts::open(dir.path(), Fsync::Always, &sideload_dir, |_| Ok(false)).expect("opens");
-        for length in [1, SECTOR_BYTES - 1, SECTOR_BYTES, 3 * SECTOR_BYTES + 1] {
+        for length in [1, SECTOR_BYTES - 1, SECTOR_BYTES, 3 * SECTOR_BYTES + 1, WRITE_BYTES_MAX + 1] {
             let sst: Bytes = (1..=250).cycle().take(length).collect();
             let staged = sideload_dir.stage(sst.clone());
             sideload_dir.set_bulk_loading(true);

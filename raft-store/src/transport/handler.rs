@@ -20,7 +20,7 @@ use crate::code_probe;
 use crate::convert;
 use crate::group::step_down::other_voters;
 use crate::log::replica_log::next_index;
-use crate::raft_types::{C, Commands, LogId, Payload, Raft, Vote};
+use crate::raft_types::{C, LogId, Payload, Raft, Vote};
 use crate::space::{DiskPressure, DiskSpace};
 use crate::state::erased::ErasedReplica;
 use crate::transport::peer_client::{PeerClients, VoteKind};
@@ -166,13 +166,13 @@ impl GroupHandler {
         self.peers.hibernation.lease_renewed_at(self.peers.log.bounds().vote?)
     }
 
-    /// Writes the SSTs that the entries carry, so that the shared log writer only has to rename them.
+    /// Writes what the entries sideload, so that the shared log writer only has to rename the files.
     pub fn stage_ssts(&self, request: &mut AppendEntriesRequest<C>) {
         for entry in &mut request.entries {
-            if let Payload::Normal(Commands { sst, .. }) = &mut entry.payload
-                && !sst.is_empty()
-            {
-                *sst = self.stager.stage(&**self.replica.dir().disk(), sst.clone());
+            let Payload::Normal(commands) = &mut entry.payload else { continue };
+            let sideloaded = if commands.is_large() { &mut commands.batch } else { &mut commands.sst };
+            if !sideloaded.is_empty() {
+                *sideloaded = self.stager.stage(&**self.replica.dir().disk(), sideloaded.clone());
             }
         }
     }

@@ -8,6 +8,7 @@ use tokio::sync::Semaphore;
 
 use crate::blocking::blocking;
 use crate::disk::Disk;
+use crate::log::sideload::LARGE_BATCH_BYTES_MIN;
 
 /// The maximum number of SSTs that one replica stages at a time. On a hung disk each write keeps blocking a
 /// thread, even after the leader has timed out and opened another stream.
@@ -25,7 +26,9 @@ impl Default for SstStager {
 impl SstStager {
     /// Stages `sst` and returns the same bytes. At the limit, it leaves the write to the log writer.
     pub fn stage(&self, disk: &dyn Disk, sst: Bytes) -> Bytes {
-        let Ok(_permit) = self.0.try_acquire() else { return sst };
+        // Each blocked thread also keeps its bytes in memory.
+        let permits = if sst.len() >= LARGE_BATCH_BYTES_MIN { CONCURRENT_WRITES_MAX } else { 1 };
+        let Ok(_permit) = self.0.try_acquire_many(permits as u32) else { return sst };
         blocking(|| disk.stage_sst(sst))
     }
 }

@@ -5,12 +5,15 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use flotilla_env::Environment;
 use flotilla_raft_store::test_machine::{
     APPEND, Command, FILL, FILL_SIDELOADED, FILL_VALUE_BYTES, PUT, Query, QueryResponse, TestKv, command,
+    incompressible_bytes,
 };
 use flotilla_raft_store::{Group, GroupLimits, GroupOptions, ProposeError, ReadError, Store, StoreOptions};
 use flotilla_types::NodeId;
+use flotilla_types::limits::COMMAND_BYTES_MAX;
 
 use crate::common::disk::HookedDisk;
 use crate::common::{
@@ -113,6 +116,31 @@ async fn replica_with_slow_log_writes_sst_once() {
     cluster.wait_caught_up(slow, leader).await;
     assert_eq!(count(&cluster.nodes[&slow], "a/").expect("reads"), QueryResponse::Count(PAIRS));
     assert_one_shared_sst(&cluster.dir(slow));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_entry_is_a_file_that_is_replicated_and_purged() {
+    let limits = GroupLimits { command_bytes_max: 32 << 20, snapshot_log_bytes: 1 << 30, ..limits() };
+    let mut cluster = Cluster::start(3, limits).await;
+    let leader = cluster.leader().await.n;
+    let offline = leader % 3 + 1;
+    // Release 0.1.0 can read an entry of this size, so it must stay in the database.
+    cluster.propose(command(PUT, "ordinary", vec![1; COMMAND_BYTES_MAX - 64])).await;
+    assert_eq!(log_ssts(&cluster.dir(leader)), []);
+    cluster.kill(offline).await;
+    let value = Bytes::from(incompressible_bytes(1, (24 << 20) + 1));
+    cluster.propose(command(PUT, "large", value.clone())).await;
+    // The entry exceeds the entry cache, so the leader reads it from its file.
+    cluster.start_node(offline).await;
+    let has_value = |node: &Node| matches!(node.group.read_local(Query::Get("large")), Ok(QueryResponse::Value(Some(it))) if it == value);
+    eventually("the follower catches up", || has_value(&cluster.nodes[&offline])).await;
+    for n in [leader, offline] {
+        let files = log_ssts(&cluster.dir(n));
+        assert!(matches!(&files[..], [(path, 1)] if path.extension().is_some()), "{files:?}");
+    }
+    cluster.nodes[&offline].group.snapshot_now().await.expect("a snapshot");
+    eventually("the file is deleted", || log_ssts(&cluster.dir(offline)).is_empty()).await;
     cluster.stop().await;
 }
 
