@@ -248,16 +248,20 @@ impl Gateway {
         }
     }
 
+    /// Returns the next step for the user of a transaction that exceeds [`Self::txn_limits`].
+    pub fn advice_at_txn_limit(&self) -> &'static str {
+        match self.txn_limits() == TxnLimits::PUBLIC {
+            true => "split it, or upgrade every node and run `flotilla ctl finalize`, which raises the limit",
+            false => "split it, or raise --memory-limit-bytes on every node",
+        }
+    }
+
     fn mark_if_large(&self, txn: &mut Txn) -> Result<(), Error> {
         let limits = self.txn_limits();
         let may_be_large = limits != TxnLimits::PUBLIC;
         let is_large = txn.excess(TxnLimits::PUBLIC).is_some();
         if is_large && let Some(excess) = txn.excess(limits) {
-            let next_step = match may_be_large {
-                true => "raise --memory-limit-bytes on every node",
-                false => "upgrade every node and run `flotilla ctl finalize`, which raises the limit",
-            };
-            return Err(Error::new(Reason::TooLarge, format!("{excess}: split it, or {next_step}")));
+            return Err(Error::new(Reason::TooLarge, format!("{excess}: {}", self.advice_at_txn_limit())));
         }
         if is_large || may_be_large && self.env().failpoints.fires(failpoint::LARGE_TXN) {
             self.mark_as_large(txn);

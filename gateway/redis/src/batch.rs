@@ -131,6 +131,11 @@ impl BatchOutcome {
     }
 }
 
+/// Returns the memory that the arguments of `batches` take.
+pub(super) fn argument_bytes(batches: &[Arc<AtomicBatch>]) -> usize {
+    actions(batches).map(|action| super::parser::request_bytes(&action.request.args)).sum()
+}
+
 /// Runs `batches` on `overlay`, one after the other. Returns the outcomes of the first ones, of which there
 /// is at least one, or `None` if the run must be repeated. The outcomes, including errors, hold only if the
 /// overlay's guesses are right and its commit succeeds.

@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::batch::{self, Action, AtomicBatch, BatchOutcome};
-use super::blocking::{Blocking, Wait, may_block};
+use super::blocking::{Blocking, Wait};
 use super::forwarding::{Forwarding, Route};
 use super::group_commit::{Form, Place, Queues};
 use super::limits::{self, LARGE_TIME_MAX, Limits};
@@ -39,7 +39,6 @@ use super::metrics::Work;
 use super::optimistic::Execution;
 use super::overlay::{Lookups, Overlay};
 use super::page_cache::PageCache;
-use super::parser::request_bytes;
 use super::pubsub::Outbox;
 use super::tree::Page;
 use super::working_memory::Meter;
@@ -174,7 +173,7 @@ impl Executor {
     pub async fn execute(&self, window: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
         let mut route = self.route(window);
         if route.is_none() {
-            let outcomes = self.execute_at(Place::Anywhere, window).await;
+            let outcomes = self.execute_at(Place::Anywhere, window, None).await;
             if !outcomes.is_empty() {
                 return outcomes;
             }
@@ -214,22 +213,28 @@ impl Executor {
 
     /// Like [`Self::execute`], but never forwards.
     pub async fn execute_here(&self, window: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
-        self.execute_at(Place::Here, window).await
+        self.execute_at(Place::Here, window, None).await
     }
 
     /// Like [`Self::execute_here`]. With [`Place::Anywhere`], there are no outcomes if a load has shown that
-    /// the window belongs on another node.
-    pub async fn execute_at(&self, place: Place, window: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
+    /// the window belongs on another node. A blocking command must come with its `wait`.
+    pub async fn execute_at(
+        &self,
+        place: Place,
+        window: &[Arc<AtomicBatch>],
+        wait: Option<&Wait>,
+    ) -> Vec<BatchOutcome> {
         let started = Instant::now();
         loop {
             let attempt_started = Instant::now();
             let outcomes = self.execute_once(place, window).await;
             let Some(BatchOutcome::Failed(error)) = outcomes.first() else { return outcomes };
             let has_timed_out = attempt_started.elapsed() >= TIMEOUT_DEFAULT / 2;
-            // The client of a blocking command may have left meanwhile, and would lose the element.
-            let may_pop = batch::actions(window).any(|action| may_block(&action.request));
+            // A client that has left would lose the element. As in Redis, the command's own timeout does not
+            // end the wait for a script.
+            let has_left = wait.is_some_and(|wait| wait.interrupted.is_cancelled());
             let may_wait =
-                !may_pop && window[0].call.deadline.is_none() && started.elapsed() < LARGE_TIME_MAX;
+                !has_left && window[0].call.deadline.is_none() && started.elapsed() < LARGE_TIME_MAX;
             if !(has_timed_out && may_wait && self.may_have_waited_for_large_request(error)) {
                 return outcomes;
             }
@@ -477,8 +482,7 @@ pub(super) fn txn(compares: Vec<Compare>, ops: Vec<Kind>) -> Txn {
 
 /// Returns whether `ops`, the direct form of `batches`, exceed the ordinary limits.
 fn is_large(batches: &[Arc<AtomicBatch>], ops: &[Kind]) -> bool {
-    let bytes: usize = batch::actions(batches).map(|action| request_bytes(&action.request.args)).sum();
-    ops.len() > TxnLimits::PUBLIC.ops() || bytes > TxnLimits::PUBLIC.bytes
+    ops.len() > TxnLimits::PUBLIC.ops() || batch::argument_bytes(batches) > TxnLimits::PUBLIC.bytes
 }
 
 /// Returns whether `ops` should be one transaction, which cannot contain a compare-and-set.

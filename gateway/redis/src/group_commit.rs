@@ -37,7 +37,6 @@ use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::blocking::{Served, may_block};
 use super::executor::{Executor, contended};
 use super::optimistic::Execution;
-use super::parser::request_bytes;
 
 /// The number of batches, and the size of their commands, at which no further window joins a commit.
 const COMMIT_BATCHES_MAX: usize = 4096;
@@ -141,7 +140,7 @@ impl Queues {
             let (outcomes, receiver) = oneshot::channel();
             let waiter = Waiter {
                 window: window.iter().map(Arc::downgrade).collect(),
-                bytes: batch::actions(window).map(|action| request_bytes(&action.request.args)).sum(),
+                bytes: batch::argument_bytes(window),
                 form,
                 place,
                 may_block: batch::actions(window).any(|action| may_block(&action.request)),

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use flotilla_env::memory::Share;
-use flotilla_gateway::{Gateway, Reason};
+use flotilla_gateway::{Error, Gateway, Reason};
 use flotilla_server::quota::SCRIPT_THREADS;
 use flotilla_types::limits::TxnLimits;
 
@@ -42,6 +42,8 @@ pub(super) struct Limits {
     /// The keys that `KEYS` may return, and their total length.
     pub listed_keys: usize,
     pub listed_bytes: usize,
+    /// What the user of a request that exceeds them can do.
+    pub advice: &'static str,
 }
 
 impl Default for Limits {
@@ -62,7 +64,13 @@ impl Limits {
         copied_bytes: 16 * MIB,
         listed_keys: 100_000,
         listed_bytes: 8 * MIB,
+        advice: "split it",
     };
+
+    /// Returns the error of a request that `verb` more than `max` of `what`.
+    pub fn exceeded(&self, verb: &str, max: usize, what: &str) -> Error {
+        Error::new(Reason::TooLarge, format!("the request {verb} more than {max} {what}: {}", self.advice))
+    }
 
     /// Returns the ordinary limits on the node of `gateway`.
     pub fn ordinary(gateway: &Gateway) -> Self {
@@ -92,6 +100,7 @@ impl Limits {
             copied_bytes: least.copied_bytes.max(reply_bytes),
             listed_keys: least.listed_keys.max(txn.keys),
             listed_bytes: least.listed_bytes.max(share / 16),
+            advice: gateway.advice_at_txn_limit(),
         }
     }
 }

@@ -159,7 +159,7 @@ async fn run_anywhere(
         }
         // If the other node has not kept the command, it waits here for a while.
         let place = if route.is_some() { Place::Here } else { Place::Anywhere };
-        let mut block = match attempt(executor, place, &batch).await {
+        let mut block = match attempt(executor, place, &batch, wait).await {
             Some(Attempt::Ended(outcome)) => return Some(outcome),
             Some(Attempt::Blocked(block)) => block,
             None => {
@@ -187,7 +187,7 @@ pub(super) async fn run_forwarded(
     batch: Arc<AtomicBatch>,
     wait: &Wait,
 ) -> Option<BatchOutcome> {
-    match attempt(executor, Place::Here, &batch).await? {
+    match attempt(executor, Place::Here, &batch, wait).await? {
         Attempt::Ended(outcome) => Some(outcome),
         Attempt::Blocked(mut block) => wait_here(executor, &block.resolve(batch), block, wait).await,
     }
@@ -242,7 +242,7 @@ async fn wait_here(
         return outcome;
     }
     // A wake-up may be in transit, and the client takes a timeout to mean that the keys are empty.
-    Some(match attempt(executor, Place::Here, batch).await? {
+    Some(match attempt(executor, Place::Here, batch, wait).await? {
         // A key of another type does not end the wait in Redis.
         Attempt::Ended(outcome) if outcome != BatchOutcome::Done(vec![error::wrong_type()]) => outcome,
         _ => BatchOutcome::Done(vec![Value::NullArray]),
@@ -255,8 +255,13 @@ enum Attempt {
 }
 
 /// Returns `None` if `place` allows another node, and the command belongs there.
-async fn attempt(executor: &Executor, place: Place, batch: &Arc<AtomicBatch>) -> Option<Attempt> {
-    let outcome = Box::pin(executor.execute_at(place, slice::from_ref(batch))).await.pop()?;
+async fn attempt(
+    executor: &Executor,
+    place: Place,
+    batch: &Arc<AtomicBatch>,
+    wait: &Wait,
+) -> Option<Attempt> {
+    let outcome = Box::pin(executor.execute_at(place, slice::from_ref(batch), Some(wait))).await.pop()?;
     Some(Attempt::of(batch, outcome))
 }
 

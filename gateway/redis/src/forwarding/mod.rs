@@ -60,6 +60,8 @@ pub(crate) struct Forwarding {
 #[derive(Default)]
 struct State {
     contended: HashMap<Bytes, Contention>,
+    /// When the last of them stops being contended.
+    contended_until: Option<Instant>,
     /// The leader of each group according to a home, and when it said so.
     leaders: BTreeMap<GroupId, (Instant, u64)>,
 }
@@ -93,7 +95,8 @@ impl Forwarding {
         let now = Instant::now();
         let blocked = (!matches!(polling_node, 0 | u64::MAX)).then_some((now, polling_node));
         let contention = Contention { until: now + CONTENTION_MEMORY, blocked };
-        let contended = &mut self.state.lock().contended;
+        let State { contended, contended_until, .. } = &mut *self.state.lock();
+        *contended_until = Some(contention.until);
         if let Some(earlier) = contended.get_mut(key) {
             *earlier = contention;
             return;
@@ -132,7 +135,10 @@ impl Forwarding {
         let now = Instant::now();
         let mut keys: Vec<Bytes> = written_keys(window).collect();
         let mut blocked = None;
-        let contended = &self.state.lock().contended;
+        let State { contended, contended_until, .. } = &mut *self.state.lock();
+        if contended_until.is_some_and(|until| until <= now) {
+            contended.clear();
+        }
         keys.retain(|key| {
             let contention = contended.get(key).filter(|contention| now < contention.until);
             blocked = blocked.max(contention.and_then(|contention| contention.blocked));
@@ -201,7 +207,7 @@ fn window_bytes(window: &Window) -> usize {
 fn fitting_prefix(window: &[Arc<AtomicBatch>]) -> &[Arc<AtomicBatch>] {
     let mut bytes = 0;
     let fitting = window.iter().take_while(|batch| {
-        bytes += batch.actions.iter().map(|action| request_bytes(&action.request.args)).sum::<usize>();
+        bytes += batch::argument_bytes(std::slice::from_ref(batch));
         bytes += batch.watches.iter().map(|it| request_bytes(std::slice::from_ref(&it.key))).sum::<usize>();
         bytes <= WINDOW_BYTES_MAX
     });

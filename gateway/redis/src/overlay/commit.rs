@@ -3,13 +3,13 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
-use flotilla_client::Op;
 use flotilla_env::Random;
 use flotilla_proto::kv_v1::op::{Delete, Kind};
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{Compare, Txn};
 
 use super::{Content, Observed, Overlay, Write};
+use crate::executor::txn;
 use crate::expiry::{self, Expiry};
 
 impl Overlay {
@@ -57,13 +57,6 @@ impl Overlay {
         }
         let stale_after_ms =
             if self.has_observed_time { expiry::stale_after_ms(&ops, self.now_ms) } else { 0 };
-        Some(Txn {
-            compares,
-            then_ops: ops.into_iter().map(|kind| Op { kind: Some(kind) }).collect(),
-            else_ops: Vec::new(),
-            ignores_created: true,
-            stale_after_ms,
-            large_bytes_max: 0,
-        })
+        Some(Txn { stale_after_ms, ..txn(compares, ops) })
     }
 }

@@ -349,7 +349,7 @@ impl Overlay {
         let stored = names.iter().filter(|name| !self.writes.contains_key(&self.stored_key(name)));
         let keys_max = self.limits.txn.keys;
         if names.len() > keys_max && stored.collect::<HashSet<_>>().len() > keys_max {
-            return Err(self.exceed(too_many_keys("reads", keys_max)));
+            return Err(self.exceed(self.limits.exceeded("reads", keys_max, "keys")));
         }
         Ok(())
     }
@@ -507,11 +507,11 @@ impl Overlay {
         if !self.observed.contains_key(key) {
             let limits = self.limits.txn;
             if self.observed.len() >= limits.keys {
-                return Err(self.exceed(too_many_keys("reads", limits.keys)));
+                return Err(self.exceed(self.limits.exceeded("reads", limits.keys, "keys")));
             }
             self.observed_bytes += key.len();
             if self.observed_bytes > limits.bytes {
-                return Err(self.exceed(too_many_bytes("reads", limits.bytes, "keys")));
+                return Err(self.exceed(self.limits.exceeded("reads", limits.bytes, "bytes of keys")));
             }
             if !self.loaded.contains_key(key) {
                 self.guesses.add(key);
@@ -564,14 +564,18 @@ impl Overlay {
         self.writes.insert(key.clone(), write);
         let limits = self.limits.txn;
         if self.writes.len() > limits.keys {
-            return Err(self.exceed(too_many_keys("writes", limits.keys)));
+            return Err(self.exceed(self.limits.exceeded("writes", limits.keys, "keys")));
         }
         let is_too_large = self.written_bytes > limits.bytes;
         if self.writes.len() + self.written_pages > limits.keys || (is_too_large && pages > 0) {
             return Err(self.exceed(collection::too_many_pages(limits)));
         }
         if is_too_large {
-            return Err(self.exceed(too_many_bytes("writes", limits.bytes, "keys and values")));
+            return Err(self.exceed(self.limits.exceeded(
+                "writes",
+                limits.bytes,
+                "bytes of keys and values",
+            )));
         }
         Ok(())
     }
@@ -774,7 +778,11 @@ impl Overlay {
     pub fn check_load_limit(&self) -> Result<usize, Error> {
         let bytes = self.loaded_bytes.saturating_add(self.pages.bytes());
         if bytes > self.limits.loaded_bytes {
-            return Err(too_many_bytes("reads", self.limits.loaded_bytes, "values and pages of collections"));
+            return Err(self.limits.exceeded(
+                "reads",
+                self.limits.loaded_bytes,
+                "bytes of values and pages of collections",
+            ));
         }
         Ok(bytes)
     }
@@ -832,15 +840,4 @@ impl Overlay {
     pub fn mark_validated(&mut self) {
         self.validated.clone_from(&self.observed);
     }
-}
-
-fn too_many_keys(verb: &str, keys_max: usize) -> Error {
-    Error::new(Reason::TooLarge, format!("the request {verb} more than {keys_max} keys: split it"))
-}
-
-fn too_many_bytes(verb: &str, bytes_max: usize, what: &str) -> Error {
-    Error::new(
-        Reason::TooLarge,
-        format!("the request {verb} more than {bytes_max} bytes of {what}: split it"),
-    )
 }

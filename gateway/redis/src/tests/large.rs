@@ -12,9 +12,12 @@ use flotilla_types::cluster_version::SECOND;
 use flotilla_types::keys::KEY_HELD_MESSAGE;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::{Client, batch, call, execute};
 use crate::batch::BatchOutcome;
+use crate::blocking::Wait;
+use crate::group_commit::Place;
 use crate::value::Value;
 
 /// Like BullMQ's `drain`, this reads and deletes several keys that it does not declare for each job.
@@ -173,6 +176,30 @@ fn write_outlasts_the_reservation_of_another_node_but_no_other_overload() {
 }
 
 #[test]
+fn blocking_pop_outlasts_a_reservation_unless_its_client_has_left() {
+    for has_left in [false, true] {
+        let client = client();
+        client.run("rpush k v");
+        client.store.0.lock().refusal = Some(Reply::refused(Code::Overloaded, KEY_HELD_MESSAGE));
+        let store = client.store.clone();
+        client.runtime.spawn(async move {
+            sleep(3 * TIMEOUT_DEFAULT).await;
+            store.0.lock().refusal = None;
+        });
+        let executor = client.state.borrow().executor().clone();
+        let outcomes = client.runtime.block_on(async {
+            let wait = Wait { started: Instant::now(), interrupted: CancellationToken::new() };
+            if has_left {
+                wait.interrupted.cancel();
+            }
+            executor.execute_at(Place::Here, &[batch(&["blpop k 0"])], Some(&wait)).await
+        });
+        assert_eq!(matches!(outcomes[..], [BatchOutcome::Failed(_)]), has_left, "{outcomes:?}");
+        assert_eq!(client.run("llen k"), Value::Integer(has_left.into()));
+    }
+}
+
+#[test]
 fn request_beyond_the_limits_of_its_node_fails_whole_and_is_reported() {
     let client = Client::of_node(LIMIT_BYTES_MIN, SECOND);
     assert_eq!(eval(&client, "return #('a'):rep(2^23)", "k"), Value::Integer(1 << 23));
@@ -189,7 +216,10 @@ fn request_beyond_the_limits_of_its_node_fails_whole_and_is_reported() {
     assert_eq!(client.store.0.lock().rows.keys().collect::<Vec<_>>(), [&Bytes::from("k")]);
     let [report] = &node.oversized_requests()[..] else { panic!("{:?}", node.oversized_requests()) };
     assert_eq!((report.command.as_str(), report.count), ("msetnx", 1));
-    assert!(report.error.contains("more than 26214 keys"), "{report:?}");
+    assert!(
+        report.error.ends_with("more than 26214 keys: split it, or raise --memory-limit-bytes on every node"),
+        "{report:?}"
+    );
 }
 
 #[test]

@@ -112,7 +112,8 @@ async fn large_transaction_needs_version_2_and_is_restored_from_a_continuous_bac
 
     let (old, _) = Box::pin(source_and_target(3_600_000, [PREVIOUS; 2])).await;
     let refusal = Box::pin(run(old.world.clone(), "MSET", KEYS)).await;
-    assert_eq!(refusal, "-ERR the request writes more than 16384 keys: split it");
+    let advice = "split it, or upgrade every node and run `flotilla ctl finalize`, which raises the limit";
+    assert_eq!(refusal, format!("-ERR the request writes more than 16384 keys: {advice}"));
 }
 
 #[test]
