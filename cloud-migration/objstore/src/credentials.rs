@@ -1,10 +1,10 @@
-//! Loads cloud credentials and the migration store token from the environment or from an owner-only file.
+//! Loads cloud credentials and the migration store token from the environment or from a private file.
 //!
 //! Secret values never appear in errors or `Debug` output.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::str::FromStr;
 
@@ -44,6 +44,18 @@ impl fmt::Debug for Credentials {
 
 fn credentials_error(detail: impl Into<String>) -> ObjstoreError {
     ObjstoreError::Credentials(detail.into())
+}
+
+/// Refuses a file that other users can access. One that this process does not own may be readable by its
+/// group, because that is how the process reads it, as in the volume of a Kubernetes Secret.
+fn check_mode(path: &Path, mode: u32, is_owned: bool) -> Result<(), ObjstoreError> {
+    let path = path.display();
+    let next_step = match is_owned {
+        true if mode & 0o077 != 0 => format!("run chmod 600 {path}"),
+        false if mode & 0o037 != 0 => "give it mode 440, in Kubernetes with defaultMode: 0440".to_owned(),
+        _ => return Ok(()),
+    };
+    Err(credentials_error(format!("{path} has mode {mode:o} and is accessible to other users; {next_step}")))
 }
 
 impl Credentials {
@@ -100,13 +112,7 @@ impl Credentials {
         let read_error =
             |error: std::io::Error| credentials_error(format!("cannot read {}: {error}", path.display()));
         let metadata = std::fs::metadata(path).map_err(read_error)?;
-        let mode = metadata.permissions().mode() & 0o777;
-        if mode & 0o077 != 0 {
-            let path = path.display();
-            return Err(credentials_error(format!(
-                "{path} has mode {mode:o} and is accessible to other users; run chmod 600 {path}"
-            )));
-        }
+        check_mode(path, metadata.mode() & 0o777, metadata.uid() == rustix::process::geteuid().as_raw())?;
         if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
             return Err(credentials_error(format!(
                 "{} must be a regular file of at most {FILE_BYTES_MAX} bytes",
@@ -294,6 +300,8 @@ fn key_vars(cloud: Cloud) -> (&'static [&'static str], &'static [&'static str]) 
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     fn complete() -> Credentials {
@@ -320,6 +328,15 @@ mod tests {
             );
         }
         complete().validate(Cloud::S3).unwrap();
+    }
+
+    #[test]
+    fn file_of_another_owner_may_be_readable_by_its_group() {
+        let check = |mode| check_mode(Path::new("s3"), mode, false).map_err(|error| error.to_string());
+        assert_eq!([check(0o440), check(0o640)], [Ok(()), Ok(())]);
+        for mode in [0o644, 0o660] {
+            assert!(check(mode).unwrap_err().contains("defaultMode"), "{mode:o}");
+        }
     }
 
     #[test]
