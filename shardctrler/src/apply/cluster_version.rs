@@ -17,6 +17,7 @@ use crate::apply::groups::describe_slowest_group;
 use crate::apply::migrations::check_not_paused;
 use crate::apply::recovery::check_not_recovering;
 use crate::gc;
+use crate::redundancy::is_fully_drained;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
 use crate::write_batch::CtrlerWriteBatch;
@@ -43,8 +44,12 @@ fn check_nodes(state: &ShardCtrler, version: u32) -> Result<(), Refusal> {
     // The controller's initial replicas exist before their nodes have registered.
     let controllers = registry.group(0).into_iter().flat_map(|group| &group.replicas).map(|it| it.node);
     let is_behind = |node: &u64| registry.node(*node).is_none_or(|it| it.cluster_version_max < version);
-    let behind: BTreeSet<u64> =
+    let mut behind: BTreeSet<u64> =
         registry.nodes.iter().map(|it| it.node).chain(controllers).filter(is_behind).collect();
+    // Such a node may have been stopped for long. It cannot register again without the new release.
+    if state.latest_config.cluster_version >= SECOND {
+        behind.retain(|node| !is_fully_drained(registry, *node));
+    }
     if behind.is_empty() {
         return Ok(());
     }

@@ -4,7 +4,7 @@ use flotilla_cloud_migration::command::{Create, Kind as JobKind, RestoreAction};
 use flotilla_cloud_migration::restore::{StandbyAction, StandbyStep};
 use flotilla_cloud_migration::{JobTarget, Standby, StandbyBase};
 use flotilla_shardctrler::api::command::{
-    Command, Finalize, Join, Kind, Move, MoveMany, NewGroup, Register, Report,
+    Command, Drain, Finalize, Join, Kind, Move, MoveMany, NewGroup, Register, Report,
 };
 use flotilla_shardctrler::api::recovery::{Assign, Begin, Recover, Step};
 use flotilla_shardctrler::api::{RecoveredGroup, Recovery, RecoveryAction};
@@ -69,6 +69,26 @@ fn finalize_needs_every_node_and_settled_configs_and_then_excludes_old_nodes() {
     run(&mut cluster, steps);
     let latest = cluster.0.state_machine.latest_config();
     assert_eq!((latest.num, latest.cluster_version), (4, 3));
+}
+
+#[test]
+fn fully_drained_node_delays_no_finalize_after_the_second_version() {
+    let mut cluster = upgraded();
+    let drain = |undo| Kind::Drain(Drain { node: 2, undo, force: true });
+    let steps = [
+        (register(2, 1, 1), Code::Ok),
+        (drain(false), Code::Ok),
+        (finalize(2), Code::Refused),
+        (register(2, 1, 2), Code::Ok),
+        (finalize(2), Code::Ok),
+        (settle(2), Code::Ok),
+        (drain(true), Code::Ok),
+        (finalize(3), Code::Refused),
+        (drain(false), Code::Ok),
+        (finalize(3), Code::Ok),
+        (register(2, 1, 2), Code::Invalid),
+    ];
+    run(&mut cluster, steps);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use flotilla_proto::bootstrap_v1::IdentifyResponse;
 use flotilla_proto::ctrl_v1::{Code, GroupState, NodeRecord, Register, Registry, RemoveNode, Replica};
 use flotilla_proto::format;
 use flotilla_shardctrler::decommission_reason;
+use flotilla_shardctrler::redundancy::is_fully_drained;
 use futures::future::join_all;
 
 use super::liveness::Liveness;
@@ -148,8 +149,9 @@ pub fn check_remove_node(
     if liveness.is_down(node) { Ok(()) } else { Err((Code::Paused, not_heard_yet(node))) }
 }
 
-/// Checks that every node and every replica is running. The registry shows only that each node has started
-/// with the new release. If that release has failed since, the operator still needs the rollback.
+/// Checks that every replica is running, and every node that is not fully drained. The registry shows only
+/// that each node has started with the new release. If that release has failed since, the operator still
+/// needs the rollback.
 ///
 /// # Errors
 /// Refuses if one of them is down, and asks for a retry if a replica has not been reported yet.
@@ -158,8 +160,9 @@ pub async fn check_finalize(
     client: &ControllerClient,
     registry: &Registry,
 ) -> Result<(), Refusal> {
-    let answers = join_all(registry.nodes.iter().map(|it| client.identify(&it.peer_address, 0))).await;
-    for (NodeRecord { node, disk, peer_address, .. }, answer) in registry.nodes.iter().zip(answers) {
+    let nodes: Vec<_> = registry.nodes.iter().filter(|it| !is_fully_drained(registry, it.node)).collect();
+    let answers = join_all(nodes.iter().map(|it| client.identify(&it.peer_address, 0))).await;
+    for (NodeRecord { node, disk, peer_address, .. }, answer) in nodes.into_iter().zip(answers) {
         let peer = answer.map_err(|error| {
             let cause = error.message();
             not_finalized(&format!(
