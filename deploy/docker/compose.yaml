@@ -2,15 +2,12 @@
 # access control, and its ports are published only on loopback. See wiki/Deploy.md.
 name: flotilla
 
-x-container: &container
-  image: flotilla
+x-node: &node
+  image: ${IMAGE:-flotilla}
   pull_policy: never
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-
-x-node: &node
-  <<: *container
   environment:
     FLOTILLA_CLUSTER: "f1071a00000000000000000000000001"
     FLOTILLA_CONTROLLERS: 1=node1:7401,2=node2:7401,3=node3:7401
@@ -21,21 +18,16 @@ x-node: &node
     FLOTILLA_INSECURE: "true"
     # For `docker compose exec node1 flotilla ...`.
     FLOTILLA_ENDPOINTS: node1:7101,node2:7101,node3:7101
-  healthcheck:
-    test: [CMD, curl, --fail, --silent, --show-error, --noproxy, "*", "http://127.0.0.1:7201/readyz"]
-    interval: 5s
-    timeout: 3s
-    start_period: 1m
   mem_limit: 1g
-  ulimits:
-    nofile: 65536
   restart: unless-stopped
   stop_grace_period: 1m
 
 services:
   node1:
     <<: *node
-    command: [node, --node=1, "--advertise=node1:7101"]
+    # `init` creates the cluster on the first start, and changes nothing on later ones. It is not a service, because
+    # `docker compose up --wait` fails if one exits.
+    entrypoint: [sh, -c, "flotilla init --if-needed --timeout=10m & exec flotilla node --node=1 --advertise=node1:7101"]
     ports: ["127.0.0.1:7101:7101", "127.0.0.1:7201:7201", "127.0.0.1:7301:7301"]
     volumes: ["node1:/var/lib/flotilla"]
   node2:
@@ -48,14 +40,6 @@ services:
     command: [node, --node=3, "--advertise=node3:7101"]
     ports: ["127.0.0.1:7103:7101", "127.0.0.1:7203:7201", "127.0.0.1:7303:7301"]
     volumes: ["node3:/var/lib/flotilla"]
-  # Creates the cluster on the first start, and changes nothing on later ones.
-  init:
-    <<: *container
-    command: [init, --if-needed, --timeout=2m]
-    environment:
-      FLOTILLA_ENDPOINTS: node1:7101,node2:7101,node3:7101
-    depends_on: [node1, node2, node3]
-    restart: on-failure
 
 volumes:
   node1:
