@@ -56,7 +56,7 @@ stage() {
     python3 scripts/notices.py >"$share/doc/flotilla/THIRD-PARTY-NOTICES"
     install -m 644 -t "$share/doc/flotilla" README.md CHANGELOG.md
     install -m 644 -t "$share/flotilla" deploy/flotilla.toml
-    cp -R --no-preserve=mode deploy/prometheus deploy/grafana "$share/flotilla"
+    cp -RL --no-preserve=mode deploy/prometheus deploy/grafana "$share/flotilla"
 }
 
 # The tarball has the layout of /usr/local.

@@ -1,26 +1,47 @@
 # wiki/Deploy.md shows how to install, upgrade and resize a cluster with this chart.
 
 image:
-  # No image is published. Build deploy/docker/Dockerfile and push it to your registry.
+  # No image is published. Run `make image` and push the result to your registry.
   repository: flotilla
   # The default is the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
-  pullSecrets: []
+imagePullSecrets: []
 
-# Number of nodes, at least 3. Pod N is node N. Drain a node before you lower this number.
+# FULLNAME, the prefix of all names, is RELEASE-flotilla, or the release's name if that contains "flotilla". These
+# values cannot change after the installation.
+nameOverride: ""
+fullnameOverride: ""
+
+# Number of nodes: 1 for a trial, or at least 3. Pod N is node N. Change it only through Helm, which drains nodes first.
 replicas: 3
 
 # Cluster id: 32 hexadecimal digits. The default is derived from the namespace and the release name. It cannot change.
 clusterId: ""
 
+# By default, the chart creates a CA in the secret FULLNAME-ca unless it exists, and issues and renews the certificates
+# in FULLNAME-nodes and FULLNAME-root. Uninstalling keeps these secrets.
 tls:
   # If false, anyone who reaches a port can read, change and destroy all data.
   enabled: true
-  # Secret with ca.crt, and node-N.crt and node-N.key for every node. The default is FULLNAME-nodes.
+  # Further DNS names and IP addresses for the nodes' certificates, such as that of a load balancer.
+  extraHosts: []
+  # A certificate is renewed when a third of this time is left.
+  lifetimeDays: 365
+  # To use your own certificates: a secret with ca.crt, and with node-N.crt and node-N.key for every node.
+  # Pods reload renewed certificates, but new keys take effect only with the next `helm upgrade`.
   nodeSecret: ""
-  # Secret with ca.crt, client-root.crt and client-root.key, for the init job only. The default is FULLNAME-root.
+  # Then also a secret with ca.crt, client-root.crt and client-root.key. The default is FULLNAME-root.
   rootSecret: ""
+  certManager:
+    # To use cert-manager: an issuer that signs only for this cluster and provides ca.crt, such as
+    # {kind: Issuer, name: flotilla-ca}.
+    issuerRef: {}
+
+service:
+  type: ClusterIP
+  annotations: {}
+  loadBalancerSourceRanges: []
 
 redis:
   # Serve the Redis protocol on port 7301.
@@ -33,6 +54,11 @@ init:
   shards: 64
   # Number of groups for each node, including those that you add later. Each group has three replicas.
   groupsPerNode: 1
+
+hooks:
+  # How long an installation or upgrade waits for the pods, or until it is safe to restart the next one. Helm's own
+  # --timeout limits the total.
+  timeoutSeconds: 240
 
 # Each node's volume. Kubernetes keeps the volumes when the release is uninstalled. These values cannot change after
 # the installation; to enlarge a volume, edit its claim.
@@ -56,18 +82,61 @@ log:
   filter: info
   json: true
 
-# Additions to the pods of the nodes, such as the credentials of an object store for backups.
-extraEnv: []
-extraVolumes: []
-extraVolumeMounts: []
-podAnnotations: {}
+backup:
+  # A secret whose keys become environment variables of the nodes, such as AWS_ACCESS_KEY_ID. Not needed if the service
+  # account has a cloud identity.
+  credentialsSecret: ""
 
-# No two nodes run in the same domain of this key, so that one failure cannot take a quorum. Use
-# topology.kubernetes.io/zone for one node per zone, or "" to try the chart on a single host.
+# The service account of the nodes.
+serviceAccount:
+  create: true
+  # The default is FULLNAME, or `default` if create is false.
+  name: ""
+  # For example eks.amazonaws.com/role-arn.
+  annotations: {}
+
+# Objects for the Prometheus Operator, and for Grafana's dashboard sidecar. The alert rules and the dashboard cover all
+# clusters, so install them with one release.
+metrics:
+  serviceMonitor:
+    # With your own certificates, this needs the secret FULLNAME-prometheus, with ca.crt, client-prometheus.crt and
+    # client-prometheus.key.
+    enabled: false
+    interval: 15s
+    labels: {}
+  prometheusRule:
+    enabled: false
+    labels: {}
+  grafanaDashboard:
+    enabled: false
+    labels:
+      grafana_dashboard: "1"
+
+# The label of a worker host that holds its zone. The scheduler spreads each group over the zones. Reading it takes a
+# ClusterRole; use "" if you may not create one.
+zoneLabel: topology.kubernetes.io/zone
+# No two nodes run in the same domain of this key, so that one failure cannot take a quorum. Use "" to try the chart on
+# a single host.
 antiAffinityTopologyKey: kubernetes.io/hostname
+affinity: {}
+# An entry without a labelSelector selects the nodes.
+topologySpreadConstraints: []
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
+
+# Additions to the pods of the nodes.
+podLabels: {}
+podAnnotations: {}
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+
+# Overrides for the security contexts of all pods and containers, which meet the `restricted` Pod Security Standard.
+# On OpenShift, set runAsUser, runAsGroup and fsGroup to values of the namespace's range.
+podSecurityContext: {}
+securityContext: {}
 
 # Let only the nodes reach the peer port.
 networkPolicy: true

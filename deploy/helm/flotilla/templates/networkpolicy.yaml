@@ -2,9 +2,7 @@
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ include "flotilla.fullname" . }}
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "flotilla.labels" . | nindent 4 }}
+  {{- include "flotilla.metadata" (list . "") | nindent 2 }}
 spec:
   podSelector:
     matchLabels: {{- include "flotilla.nodeLabels" . | nindent 6 }}

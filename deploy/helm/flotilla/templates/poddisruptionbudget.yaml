@@ -2,9 +2,7 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ include "flotilla.fullname" . }}
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "flotilla.labels" . | nindent 4 }}
+  {{- include "flotilla.metadata" (list . "") | nindent 2 }}
 spec:
   maxUnavailable: 1
   selector:

@@ -4,7 +4,7 @@ kind: Service
 metadata:
   name: {{ include "flotilla.fullname" . }}-nodes
   namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "flotilla.labels" . | nindent 4 }}
+  labels: {{- include "flotilla.nodeLabels" . | nindent 4 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -21,10 +21,15 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "flotilla.fullname" . }}
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "flotilla.labels" . | nindent 4 }}
+  {{- include "flotilla.metadata" (list . "") | nindent 2 }}
+  {{- with .Values.service.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
+  type: {{ .Values.service.type }}
+  {{- with .Values.service.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
   selector: {{- include "flotilla.nodeLabels" . | nindent 4 }}
   ports:
     - {name: grpc, port: 7101, targetPort: grpc}

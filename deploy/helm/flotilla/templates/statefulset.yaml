@@ -1,5 +1,8 @@
 {{- $name := include "flotilla.fullname" . }}
 {{- $domain := include "flotilla.domain" . }}
+{{- if eq (int .Values.replicas) 2 }}
+{{- fail "replicas is 2, but two nodes stop if either fails; choose 1, or at least 3" }}
+{{- end }}
 {{- $scheme := .Values.tls.enabled | ternary "HTTPS" "HTTP" }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -7,39 +10,71 @@ metadata:
   name: {{ $name }}
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "flotilla.nodeLabels" . | nindent 4 }}
+  annotations:
+    flotilla/chart: {{ .Chart.Name }}
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-nodes
   ordinals:
     start: 1
-  # No node is ready without a quorum, so the pods must start together. Updates still go one pod at a time.
+  # No node is ready without a quorum, so the pods must start together.
   podManagementPolicy: Parallel
+  # Kubernetes would stop a pod even while another is down, so the hook `finish` restarts them instead.
   updateStrategy:
-    type: RollingUpdate
-  minReadySeconds: 10
+    type: OnDelete
   selector:
     matchLabels: {{- include "flotilla.nodeLabels" . | nindent 6 }}
-  # Nothing in the template depends on `replicas`, so that adding a node does not restart the others.
+  # The template is the same for 3 to 16 replicas, so that adding a node does not restart the others.
   template:
     metadata:
-      labels: {{- include "flotilla.nodeLabels" . | nindent 8 }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      labels: {{- merge (include "flotilla.nodeLabels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      annotations: {{- merge (dict "kubectl.kubernetes.io/default-container" "flotilla") .Values.podAnnotations | toYaml | nindent 8 }}
     spec:
       {{- include "flotilla.pod" . | nindent 6 }}
+      serviceAccountName: {{ include "flotilla.serviceAccount" . }}
+      automountServiceAccountToken: false
       terminationGracePeriodSeconds: 60
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
+      {{- $nodes := dict "labelSelector" (dict "matchLabels" (include "flotilla.nodeLabels" . | fromYaml)) }}
+      {{- $affinity := deepCopy .Values.affinity }}
       {{- with .Values.antiAffinityTopologyKey }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: {{ . }}
-              labelSelector:
-                matchLabels: {{- include "flotilla.nodeLabels" $ | nindent 18 }}
+      {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+      {{- $rules := append (dig "podAntiAffinity" $required list $affinity) (merge (dict "topologyKey" .) $nodes) }}
+      {{- $affinity = mergeOverwrite $affinity (dict "podAntiAffinity" (dict $required $rules)) }}
       {{- end }}
+      {{- with $affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints:
+        {{- range . }}
+        - {{ hasKey . "labelSelector" | ternary . (merge (deepCopy .) $nodes) | toJson }}
+        {{- end }}
+      {{- end }}
+      initContainers:
+        - name: start
+          {{- include "flotilla.smallContainer" . | nindent 10 }}
+          command: [bash, -c, {{ include "flotilla.script" (list . "files/start-node.sh") }}]
+          env:
+            - {name: ZONE_LABEL, value: {{ quote .Values.zoneLabel }}}
+            - name: HOST_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: spec.nodeName
+            - name: POD_INDEX
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+          volumeMounts:
+            - {name: pod, mountPath: /etc/flotilla/pod}
+            {{- if .Values.zoneLabel }}
+            - {name: kubernetes, mountPath: /etc/flotilla/kubernetes, readOnly: true}
+            {{- end }}
+            {{- if .Values.tls.enabled }}
+            - {name: certs, mountPath: /etc/flotilla/certificates, readOnly: true}
+            {{- end }}
       containers:
         - name: flotilla
           {{- include "flotilla.container" . | nindent 10 }}
@@ -48,21 +83,21 @@ spec:
             - --node=$(POD_INDEX)
             - --cluster={{ include "flotilla.clusterId" . }}
             - --dir=/var/lib/flotilla
+            - --settings=/etc/flotilla/pod/settings.toml
             - --listen={{ .Values.listenAddress }}:7101
             - --http={{ .Values.listenAddress }}:7201
             {{- if .Values.redis.enabled }}
             - --redis={{ .Values.listenAddress }}:7301
             {{- end }}
             - --advertise=$(POD_NAME).{{ $domain }}:7101
-            {{- range list 1 2 3 }}
-            - --controllers={{ . }}={{ $name }}-{{ . }}.{{ $domain }}:7401
+            {{- range until (min 3 .Values.replicas | int) }}
+            - --controllers={{ add1 . }}={{ $name }}-{{ add1 . }}.{{ $domain }}:7401
             {{- end }}
             {{- if .Values.tls.enabled }}
-            - --certs-dir=/etc/flotilla/certs
+            - --certs-dir=/etc/flotilla/pod
             {{- else }}
             - --insecure
-            {{- $service := printf "%s.%s" $name .Release.Namespace }}
-            - --http-hosts={{ $name }},{{ $service }},{{ $service }}.svc,{{ $service }}.svc.{{ .Values.clusterDomain }}
+            - --http-hosts={{ include "flotilla.serviceHosts" . }}
             {{- end }}
             {{- if .Values.log.json }}
             - --log-json
@@ -82,9 +117,23 @@ spec:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
             - name: FLOTILLA_LOG
               value: {{ .Values.log.filter | quote }}
+            # For `kubectl exec POD -- flotilla ...`. A node's certificate has the rights of an admin.
+            - {name: FLOTILLA_ENDPOINTS, value: "$(POD_NAME).{{ $domain }}:7101"}
+            {{- if .Values.tls.enabled }}
+            - {name: FLOTILLA_CA_CERT, value: /etc/flotilla/pod/ca.crt}
+            - {name: FLOTILLA_CERT, value: /etc/flotilla/pod/node-$(POD_INDEX).crt}
+            - {name: FLOTILLA_KEY, value: /etc/flotilla/node.key}
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+          {{- $sources := .Values.extraEnvFrom }}
+          {{- with .Values.backup.credentialsSecret }}
+          {{- $sources = append $sources (dict "secretRef" (dict "name" .)) }}
+          {{- end }}
+          {{- with $sources }}
+          envFrom: {{- toYaml . | nindent 12 }}
+          {{- end }}
           ports:
             - {name: grpc, containerPort: 7101}
             - {name: http, containerPort: 7201}
@@ -118,24 +167,35 @@ spec:
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/flotilla}
+            - {name: pod, mountPath: /etc/flotilla/pod, readOnly: true}
             {{- if .Values.tls.enabled }}
-            - {name: certs, mountPath: /etc/flotilla/certs, readOnly: true}
+            - {name: certs, mountPath: /etc/flotilla/certificates, readOnly: true}
+            # All pods have the same volumes, so this selects the node's own key. Kubernetes does not update such a
+            # mount, which is why a renewal keeps the key.
+            - {name: keys, mountPath: /etc/flotilla/node.key, subPathExpr: node-$(POD_INDEX).key, readOnly: true}
             {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-      {{- if or .Values.tls.enabled .Values.extraVolumes }}
       volumes:
+        - name: pod
+          emptyDir: {}
+        {{- if .Values.zoneLabel }}
+        - name: kubernetes
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+        {{- end }}
         {{- if .Values.tls.enabled }}
         - name: certs
-          secret:
-            secretName: {{ include "flotilla.nodeSecret" . }}
-            defaultMode: 0440
+          projected: {{- include "flotilla.nodeFiles" (list . "crt") | nindent 12 }}
+        - name: keys
+          projected: {{- include "flotilla.nodeFiles" (list . "key") | nindent 12 }}
         {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-      {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
