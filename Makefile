@@ -16,6 +16,8 @@ FLOTILLA := $(TARGET)/debug/flotilla
 SOAK := $(TARGET)/soak/flotilla-sim
 CARGO_FLAGS ?=
 FLAGS ?=
+IMAGE ?= flotilla
+KUBE_CONTEXT ?=
 
 # Most end-to-end tests wait rather than compute, so there are more test threads than CPUs.
 TEST_THREADS ?= $(shell echo $$((3 * $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN) + 1)))
@@ -38,7 +40,7 @@ else
 RUN_TESTS = cargo nextest run $(WORKSPACE) --tests --test-threads $(TEST_THREADS) --
 endif
 
-.PHONY: help up down build lab dist test-dist test-crates \
+.PHONY: help up down build lab dist test-dist image test-docker test-kubernetes test-crates \
 	test test-full test-interop test-root test-all test-long test-large \
 	test-endurance test-operations test-upgrade record-release \
 	deps check fmt-check clippy docs deny workflows audit fuzz sim mutants soak chaos bench clean bootstrap dist-tools
@@ -73,6 +75,15 @@ dist-tools:
 test-dist: ## check those files with lintian, and run them under systemd in a Debian tree, as root
 	@lintian --fail-on error,warning $(TARGET)/dist/flotilla_*.deb
 	@scripts/test-package.sh $(TARGET)/dist
+
+image: build ## package the binary as the container image IMAGE (flotilla); FLAGS go to `docker build`
+	@scripts/image.sh $(FLOTILLA) $(IMAGE) $(FLAGS)
+
+test-docker: ## run IMAGE alone and with Docker Compose; run `make image` first
+	@scripts/test-docker.sh $(IMAGE)
+
+test-kubernetes: ## test the Helm chart with IMAGE in the cluster KUBE_CONTEXT; run `make image` first (long)
+	@scripts/test-kubernetes.sh "$(KUBE_CONTEXT)" $(IMAGE)
 
 test-crates: ## package the Rust client, and build a new project outside the workspace against it
 	@scripts/test-crates.sh

@@ -1,8 +1,8 @@
 //! The deployment guide, the Helm chart and the compose file.
 //!
-//! The scripts in this directory run their command lines as real processes, on hosts that are made of
-//! namespaces (`sandbox.py`). That needs root. wiki/Deploy.md mentions the stand-ins for systemd, Docker and
-//! Kubernetes.
+//! The guide's commands run as real processes, on hosts that are made of namespaces (`sandbox.py`). That
+//! needs root. The other two get only static checks here; `make test-kubernetes` and `make test-docker` run
+//! them.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -64,18 +64,5 @@ mod root {
     async fn guide_installs_upgrades_and_replaces_a_node_without_losing_a_write() {
         tools::require_root();
         run_script("guide.py", &[&flotilla_path()]).await;
-    }
-
-    #[tokio::test]
-    async fn chart_command_lines_install_grow_and_upgrade_a_secure_cluster() {
-        tools::require_root();
-        let helm = tools::pinned("helm");
-        run_script("chart.py", &[&flotilla_path(), &helm]).await;
-    }
-
-    #[tokio::test]
-    async fn compose_command_lines_run_a_cluster_that_survives_down_and_up() {
-        tools::require_root();
-        run_script("compose.py", &[&flotilla_path()]).await;
     }
 }

@@ -1,4 +1,4 @@
-"""Hosts and containers for the deployment tests, made of Linux namespaces.
+"""Hosts for the test of the deployment guide, made of Linux namespaces.
 
 `run_isolated` restarts the script in its own mount, network and process namespaces, so that its addresses and ports
 conflict with nothing, and everything it creates ends with it. In there, each host has a network namespace on a bridge,
@@ -7,16 +7,13 @@ and a root directory that is a copy-on-write overlay of the real one. All files 
 
 import contextlib
 import itertools
-import json
 import os
 import re
-import signal
 import socket
 import ssl
 import subprocess
 import sys
 import threading
-import time
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[5]
@@ -43,13 +40,6 @@ def run(*command, **options):
     return result.stdout
 
 
-def eventually(description, condition):
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.2)
-
-
 def write_script(path, text):
     path.write_text(f"#!/bin/bash\nset -euo pipefail\n{text}\n")
     path.chmod(0o755)
@@ -59,7 +49,7 @@ def run_isolated(test):
     """Calls `test` in new namespaces. The script's first argument is the `flotilla` binary."""
     if os.getpid() != 1:
         unshare = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
-        unwanted = re.compile(r"^FLOTILLA_|^AWS_|_proxy$|^CURL_|^HELM_", re.I)
+        unwanted = re.compile(r"^FLOTILLA_|^AWS_|_proxy$|^CURL_", re.I)
         environment = {name: value for name, value in os.environ.items() if not unwanted.search(name)}
         environment["PATH"] = f"{BIN}:{os.environ['PATH']}:{SYSTEM_PATH}"
         probe = """mount -t tmpfs tmpfs /run && cd /run && mkdir upper work root &&
@@ -85,12 +75,12 @@ def run_isolated(test):
         raise
 
 
-def bind(source, target, read_only=False):
+def bind(source, target):
     if source.is_dir():
         target.mkdir(parents=True, exist_ok=True)
     elif not target.exists():
         target.touch()
-    run("mount", "--bind", *(["-o", "ro"] if read_only else []), source, target)
+    run("mount", "--bind", source, target)
 
 
 def _write_hosts_file():
@@ -137,49 +127,6 @@ class Host:
         run("ip", "link", "delete", self.link)
 
 
-class Container(Host):
-    """Runs `arguments` as deploy/docker/Dockerfile would: as its user and as process 1, on a read-only root."""
-
-    def __init__(self, name, arguments, environment, mounts):
-        super().__init__(name)
-        dockerfile = (REPOSITORY / "deploy/docker/Dockerfile").read_text()
-        entrypoint = json.loads(re.search(r"^ENTRYPOINT (.*)", dockerfile, re.M)[1])
-        bind((BIN / "flotilla").resolve(), self.root / "usr/local/bin/flotilla")
-        for source, target, read_only in mounts:
-            bind(source, self.root / target.lstrip("/"), read_only)
-        for directory in ("run", "tmp", "."):
-            run("mount", "-o", "remount,bind,ro", self.root / directory)
-        self.environment = {"PATH": SYSTEM_PATH, **environment}
-        with self.log.open("a") as log:
-            command = ["unshare", "--pid", "--fork", "--kill-child", *self._as_user(), *entrypoint, *arguments]
-            self.process = subprocess.Popen(
-                command, env=self.environment, stdout=log, stderr=log, start_new_session=True
-            )
-
-    def _as_user(self):
-        user, group = image_user()
-        drop = ["--clear-groups", "--no-new-privs", "--bounding-set=-all"]
-        return [*self.enter(), "setpriv", f"--reuid={user}", f"--regid={group}", *drop]
-
-    def exec(self, *command):
-        return attempt(*self._as_user(), *command, env=self.environment)
-
-    def wait(self):
-        """Waits for the process, which must exit with 0."""
-        assert self.process.wait(TIMEOUT_SECONDS) == 0, f"{self.name} exited with {self.process.returncode}"
-        self.disconnect()
-
-    def stop(self):
-        assert self.process.poll() is None, f"{self.name} has exited by itself"
-        os.killpg(self.process.pid, signal.SIGTERM)
-        self.wait()
-
-
-def image_user():
-    dockerfile = (REPOSITORY / "deploy/docker/Dockerfile").read_text()
-    return tuple(map(int, re.search(r"^USER (\d+):(\d+)", dockerfile, re.M).groups()))
-
-
 def redis_reply(host, port, ca=None):
     """Sends `GET greeting` to a Redis port, with TLS if `ca` is given, and returns the first line of the reply."""
     connection = socket.create_connection((host, port), TIMEOUT_SECONDS)
@@ -188,28 +135,6 @@ def redis_reply(host, port, ca=None):
     with connection:
         connection.sendall(b"GET greeting\r\n")
         return connection.makefile().readline().strip()
-
-
-def forward_port(port, target):
-    """Forwards a port of the test's loopback interface to the address that `target` returns for each connection."""
-
-    def copy(source, destination):
-        with contextlib.suppress(OSError):
-            while data := source.recv(65536):
-                destination.sendall(data)
-        with contextlib.suppress(OSError):
-            destination.shutdown(socket.SHUT_RDWR)
-
-    def connect(client):
-        with client, contextlib.suppress(OSError), socket.create_connection(target()) as server:
-            threading.Thread(target=copy, args=(server, client), daemon=True).start()
-            copy(client, server)
-
-    def accept(listener):
-        while True:
-            threading.Thread(target=connect, args=(listener.accept()[0],), daemon=True).start()
-
-    threading.Thread(target=accept, args=(socket.create_server(("127.0.0.1", port)),), daemon=True).start()
 
 
 class Page:
@@ -225,10 +150,6 @@ class Page:
             heading = title or heading
             if block:
                 self.blocks.setdefault(heading, []).append(block)
-
-    def run_next(self, heading):
-        """Runs the next block under `heading`."""
-        self.shell(self.blocks[heading].pop(0))
 
     def run_section(self, heading):
         for block in self.blocks.pop(heading):
