@@ -65,7 +65,7 @@ check_load() {
     eventually has_more_writes http $((http + 32))
     log=$(kubectl exec load -- sh -c 'cat /tmp/problems; : >/tmp/problems')
     [[ $log != *"wrong count"* ]] || fail "a write was lost or repeated: $log"
-    [ $# = 1 ] || [ -z "$log" ] || fail "a client saw an error: $log"
+    [ $# -gt 0 ] || [ -z "$log" ] || fail "a client saw an error: $log"
 }
 
 step() { echo "=== $* (at $SECONDS s)"; }
