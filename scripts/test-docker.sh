@@ -35,6 +35,7 @@ start() {
     fi
     docker run --detach --name "$NAME" --volume "$NAME:/var/lib/flotilla" --publish 127.0.0.1:7201:7201 "$@" "$IMAGE" \
         >/dev/null
+    docker exec "$NAME" flotilla put started yes
     for _ in {1..60}; do
         [ "$(docker inspect --format '{{.State.Health.Status}}' "$NAME")" != healthy ] || return 0
         sleep 1

@@ -124,7 +124,7 @@ kubectl label namespace $NAMESPACE pod-security.kubernetes.io/enforce=restricted
 # Small requests and no anti-affinity let the test fit a laptop, whose workers have no zone label.
 VALUES=(--set "image.repository=${IMAGE%:*},image.tag=${IMAGE##*:},antiAffinityTopologyKey=,storage.size=2Gi"
     --set resources.requests.cpu=100m,resources.requests.memory=256Mi,backup.credentialsSecret=s3
-    --set zoneLabel=kubernetes.io/os)
+    --set zoneLabel=kubernetes.io/os,podLabels.test=$NAMESPACE)
 kubectl create secret generic s3 --from-env-file <(printf '%s\n' AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=secret \
     AWS_REGION=us-east-1 AWS_ENDPOINT_URL=http://s3:8333 AWS_ALLOW_HTTP=true)
 
@@ -162,12 +162,13 @@ check_load
 [ "$(disk_of_node_3)" != "$before" ] || fail "node 3 has kept its data directory"
 
 step drain a worker
+before=$(pod_ids flotilla-1)
 worker=$(kubectl get pod flotilla-1 --output 'jsonpath={.spec.nodeName}')
-kubectl drain "$worker" --pod-selector statefulset.kubernetes.io/pod-name=flotilla-1,app.kubernetes.io/instance=flotilla \
-    --delete-emptydir-data
+kubectl drain "$worker" --pod-selector statefulset.kubernetes.io/pod-name=flotilla-1,test=$NAMESPACE --delete-emptydir-data
 kubectl uncordon "$worker"
 worker=
 check_load
+[ "$(pod_ids flotilla-1)" != "$before" ] || fail "the drain has evicted no pod"
 
 before=$(pod_ids flotilla-{1,2,3})
 for replicas in 5 3 5; do

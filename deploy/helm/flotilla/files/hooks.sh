@@ -72,6 +72,9 @@ write_secret() {
 # these hosts is there and has a third of its lifetime left. It keeps the key, which a running pod cannot reload.
 issue() {
     local path=$1/$2-$3 new=new/$2-$3
+    [ ! -e "$path.crt" ] || openssl verify -no_check_time -CAfile "$NAME-ca/ca.crt" "$path.crt" >/dev/null ||
+        fail "no CA in the secret $NAME-ca has signed $2-$3.crt in the secret $1; add that CA to ca.crt. To start" \
+            "over with a new CA, uninstall the release and delete the secret $1."
     cmp -s {"$NAME-ca","$1"}/ca.crt || { cp "$NAME-ca/ca.crt" "$1" && touch "$1.changed"; }
     if [ -e "$path.crt" ] && openssl x509 -in "$path.crt" -noout -checkend $((LIFETIME_DAYS * 86400 / 3)) >/dev/null &&
         flotilla cert list --certs-dir "$1" --json | jq -e --arg file "$2-$3.crt" --arg hosts "${4-}" \
@@ -164,7 +167,7 @@ check_unused_claims() {
         .items[].metadata | select(.annotations[\"$DRAINED\"] == null) | .name
         | select((ltrimstr(\$prefix) | tonumber? // 0) > \$replicas and startswith(\$prefix))")
     [ -z "$claims" ] || fail "replicas is $REPLICAS, but an earlier installation may have left data in" $claims \
-        "as well; install with as many replicas as it had, and then lower the number"
+        "as well; install with as many replicas as it had, and then lower the number, or delete those claims"
 }
 
 # check_change STATEFUL_SET: refuses the changes after which a restarted node could not join the others.
@@ -178,8 +181,8 @@ check_change() {
     secret=$(jq -r '.spec.template.spec.volumes[]? | select(.name == "certs")
         | .secret.secretName // .projected.sources[0].secret.name' <<<"$1")
     [ "$secret" = "$CA_SECRET" ] ||
-        fail "the nodes use ${secret:-no certificates}, and with ${CA_SECRET:-none} they could not call each other;" \
-            "to change tls in this way, uninstall the release, which keeps the data, and install it again"
+        fail "old and new pods could not call each other if the secret with their CA changed from '$secret' to" \
+            "'$CA_SECRET'; to change tls in this way, uninstall the release, which keeps the data, and install it again"
     # Helm runs the hooks of the revision that it returns to.
     jq -e --argjson replicas "$REPLICAS" '.spec | .replicas == $replicas or .updateStrategy.type == "OnDelete"' \
         <<<"$1" >/dev/null || fail "a rollback to chart 0.1.0 would drain no node; change replicas in a second upgrade"
@@ -229,12 +232,14 @@ pods() {
     api GET "$CORE/pods?labelSelector=$SELECTOR" | jq -c '.items[] | {
         name: .metadata.name,
         uid: .metadata.uid,
+        ip: .status.podIP,
         node: (.metadata.labels["apps.kubernetes.io/pod-index"] | tonumber),
         revision: .metadata.labels["controller-revision-hash"],
         is_stopping: (.metadata.deletionTimestamp != null),
         has_started: (.status.containerStatuses[0].started == true),
         is_ready: any(.status.conditions[]?; .type == "Ready" and .status == "True"),
-        reason: ([.status.conditions[]? | select(.status != "True") | .message // empty] | last // "starting")
+        reason: ((.status.containerStatuses[0].lastState.terminated.message // empty | .[-500:])
+            // ([.status.conditions[]? | select(.status != "True") | .message // empty] | last) // "starting")
     }'
 }
 
@@ -247,6 +252,13 @@ are_pods_ready() {
     [ -z "$problems" ]
 }
 
+# A new pod is ready before the others can reach it, if the cluster's DNS has cached that its name was unknown.
+are_nodes_reachable() {
+    { flotilla status --json || true; } | jq -ern --argjson replicas "$REPLICAS" 'input
+        | if [.nodes[] | select(.node <= $replicas and .reachable and .health == "alive")] | length == $replicas
+        then true else .problems[].message, false end'
+}
+
 is_observed() {
     api GET "$STATEFUL_SETS/$NAME" | jq -e '.status.observedGeneration >= .metadata.generation' >/dev/null
 }
@@ -254,8 +266,6 @@ is_observed() {
 # keeps_quorums_without NODE
 keeps_quorums_without() {
     local status groups
-    # A cluster of one node cannot avoid the outage.
-    [ "$REPLICAS" -gt 1 ] || return 0
     status=$(flotilla status --json) || true
     jq -en 'input | .groups | length > 0' <<<"$status" >/dev/null || { echo "the cluster does not answer" && return 1; }
     groups=$(jq --argjson node "$1" --argjson lag $LAG_MAX '.group_health[] | select(any(.replicas[]; .node == $node))
@@ -277,7 +287,8 @@ restart_next() {
     [ "$pod" != null ] || return 0
     name=$(jq -r .name <<<"$pod")
     options=$(jq '{preconditions: {uid}}' <<<"$pod")
-    if [ "$(jq .has_started <<<"$pod")" = false ]; then
+    # A cluster of one node cannot avoid the outage.
+    if [ "$(jq .has_started <<<"$pod")" = false ] || [ "$REPLICAS" = 1 ]; then
         api DELETE "$CORE/pods/$name" "$options" >/dev/null || return
     else
         keeps_quorums_without "$(jq .node <<<"$pod")" || { are_pods_ready; return 1; }
@@ -289,16 +300,19 @@ restart_next() {
     echo "restarting $name" >/proc/1/fd/1
 }
 
-# Prints the nodes that still use another key than their certificate in the secret has.
+# Prints the ready nodes that still use another key than their certificate in the secret has.
 nodes_with_old_keys() {
-    local node served
+    local ready node ip served
     [[ $TLS == chart || $TLS == secret ]] || return 0
     read_secret "$NODE_SECRET"
-    for node in $(pods | jq "select(.has_started and .node <= $REPLICAS) | .node"); do
-        served=$(timeout 5 openssl s_client -connect "$NAME-$node.$DOMAIN:7101" </dev/null 2>/dev/null |
-            openssl x509 -noout -pubkey 2>/dev/null) || continue
+    ready=$(pods | jq -r "select(.is_ready and (.is_stopping | not) and .node <= $REPLICAS) | [.node, .ip] | @tsv")
+    [ -n "$ready" ] || return 0
+    while read -r node ip; do
+        [[ $ip != *:* ]] || ip=[$ip]
+        served=$({ timeout 10 openssl s_client -connect "$ip:7101" </dev/null 2>/dev/null || true; } |
+            openssl x509 -noout -pubkey 2>/dev/null) || fail "$NAME-$node does not answer; check it, and repeat the command"
         [ "$served" = "$(openssl x509 -in "$NODE_SECRET/node-$node.crt" -noout -pubkey)" ] || echo "$node"
-    done
+    done <<<"$ready"
 }
 
 finish() {
@@ -313,6 +327,7 @@ finish() {
         wait_until "a pod can be restarted safely" restart_next "$outdated"
     done
     wait_until "all pods are ready" are_pods_ready
+    wait_until "all nodes are reachable" are_nodes_reachable
     nodes=$(registered ".node <= $REPLICAS and .drained")
     for node in $nodes; do flotilla ctl drain "$node" --cancel; done
     nodes=$(registered ".node > $REPLICAS and .groups != []")
