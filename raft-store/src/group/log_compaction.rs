@@ -147,7 +147,7 @@ impl LogCompactor {
         self.raft.metrics().borrow_watched().snapshot.as_ref().map_or(0, |id| id.index + 1)
     }
 
-    /// Builds a snapshot that covers at least the entries applied so far, then purges the log.
+    /// Builds a snapshot, or waits for the one that is being built, then purges the log.
     pub async fn snapshot_and_purge(&self) -> PurgeOutcome {
         let before = self.snapshot_next_index();
         self.log.reset_appended_bytes();
@@ -329,22 +329,51 @@ mod tests {
         clippy::await_holding_lock,
         reason = "only the snapshot build waits for the lock, and it runs on its own thread"
     )]
-    async fn space_freed_during_snapshot_build_triggers_another() {
+    async fn snapshot_now_during_an_earlier_build_covers_all_entries() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let group = single_member_group(dir.path(), MemberId(1), GroupLimits::default()).await;
         group.propose(command(PUT, "a", "1")).await.expect("a write");
-        let replica = &group.inner.replica;
-        // A build takes this lock after creating its checkpoint, so holding the lock pauses the build there.
-        let last = replica.snapshot.lock();
+        let last = group.inner.replica.snapshot.lock();
+        start_paused_build(&group).await;
+        group.propose(command(PUT, "b", "2")).await.expect("a write");
+        let applied = group.status().last_log;
+        let resume = async {
+            eventually("another snapshot is triggered", || group.inner.log.appended_bytes() == 0).await;
+            group.propose(command(PUT, "c", "3")).await.expect("a write");
+            drop(last);
+        };
+        tokio::join!(group.snapshot_now(), resume).0.expect("the replica is running");
+        assert!(group.status().snapshot >= applied, "{:?}", group.status());
+        group.shutdown().await;
+    }
+
+    /// Starts a build. It takes the lock `snapshot` after creating its checkpoint, so a caller that holds the
+    /// lock pauses it there.
+    async fn start_paused_build(group: &crate::Group<crate::test_machine::TestKv>) {
         group.raft().trigger().snapshot().await.expect("the replica is running");
         eventually("the checkpoint exists", || {
-            let mut entries = std::fs::read_dir(replica.dir.path()).expect("a directory").flatten();
+            let mut entries =
+                std::fs::read_dir(group.inner.replica.dir.path()).expect("a directory").flatten();
             entries.any(|entry| {
                 let unfinished = entry.file_name().to_string_lossy().starts_with(TEMP_PREFIX);
                 unfinished && entry.path().join("CURRENT").exists()
             })
         })
         .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[allow(
+        clippy::await_holding_lock,
+        reason = "only the snapshot build waits for the lock, and it runs on its own thread"
+    )]
+    async fn space_freed_during_snapshot_build_triggers_another() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let group = single_member_group(dir.path(), MemberId(1), GroupLimits::default()).await;
+        group.propose(command(PUT, "a", "1")).await.expect("a write");
+        let replica = &group.inner.replica;
+        let last = replica.snapshot.lock();
+        start_paused_build(&group).await;
         group.propose(command(PUT, "b", "2")).await.expect("a write");
         replica.space_freed.send_modify(|count| *count += 1);
         eventually("the compactor triggers another snapshot", || group.inner.log.appended_bytes() == 0).await;

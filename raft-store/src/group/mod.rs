@@ -439,10 +439,14 @@ impl<M: StateMachine> Group<M> {
     pub async fn snapshot_now(&self) -> Result<(), StoreError> {
         let compactor = self.log_compactor();
         // Use the replica's applied index: openraft's metrics may lag behind responses already returned.
-        let has_new_entries =
-            compactor.has_applied_since_snapshot(self.inner.replica.applied_next.borrow().checked_sub(1));
-        let purge =
+        let applied = self.inner.replica.applied_next.borrow().checked_sub(1);
+        let has_new_entries = compactor.has_applied_since_snapshot(applied);
+        let mut purge =
             if has_new_entries { compactor.snapshot_and_purge().await } else { compactor.purge().await };
+        // openraft ignores the trigger while it builds an earlier snapshot.
+        if compactor.has_applied_since_snapshot(applied) {
+            purge = compactor.snapshot_and_purge().await;
+        }
         match purge {
             PurgeOutcome::Done => {
                 self.purge_if_disk_is_full().await;

@@ -231,7 +231,7 @@ impl SideloadedSsts {
     /// which matters because a data database may hold a hard link to it.
     fn write(&self, key: &Bytes, sst: &[u8]) -> io::Result<()> {
         let name = self.dir.join(file_name(key));
-        // A batch is written again after a full disk, which has no room for a second copy.
+        // A batch is written again after a full disk, which has no space for a second copy.
         let is_known = self.keys.lock().contains(key);
         if is_known && fs::read(&name).is_ok_and(|stored| stored == sst) {
             return Ok(());
