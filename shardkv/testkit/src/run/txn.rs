@@ -5,7 +5,7 @@
 
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::{Inquire, Verdict};
-use flotilla_shardkv::api::{Code, Txn, WriteId};
+use flotilla_shardkv::api::{Code, Reply, Txn, WriteId};
 use flotilla_shardkv::is_expiry_conflict;
 use flotilla_types::ShardId;
 
@@ -16,6 +16,12 @@ use crate::steps::{SHARDS, TxnStep, key_of};
 
 const PARTICIPANT: u32 = 0;
 const PRIMARY: u32 = 1;
+
+/// Returns the refusal that `reply` must be if it is an expiry conflict. The model does not predict its
+/// deadline.
+fn expiry_conflict(reply: &Reply) -> ModelReply {
+    ModelReply { expires_at_ms: reply.expires_at_ms, ..ModelReply::refusal(Code::Overloaded) }
+}
 
 /// An attempt and how far its coordinator has come.
 pub(super) struct Coordinator {
@@ -123,7 +129,7 @@ impl ScheduleRunner {
             }
             other.advance_time(now_ms);
             if is_expiry_conflict(&reply) {
-                return ModelReply::refusal(Code::Overloaded);
+                return expiry_conflict(&reply);
             }
             primary.run_unless_locked(&op, Some(other))
         });
@@ -148,7 +154,7 @@ impl ScheduleRunner {
                 // The epoch also ends if the participant inquires about another attempt.
                 match participant.filter(|_| reply.code() != Code::OutDated) {
                     None => ModelReply::refusal(Code::OutDated),
-                    Some(_) if is_expiry_conflict(&reply) => ModelReply::refusal(Code::Overloaded),
+                    Some(_) if is_expiry_conflict(&reply) => expiry_conflict(&reply),
                     mut participant => model.run_unless_locked(&op, participant.as_mut()),
                 }
             })
