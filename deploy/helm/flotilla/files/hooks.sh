@@ -72,7 +72,7 @@ write_secret() {
 # these hosts is there and has a third of its lifetime left. It keeps the key, which a running pod cannot reload.
 issue() {
     local path=$1/$2-$3 new=new/$2-$3
-    [ ! -e "$path.crt" ] || openssl verify -no_check_time -CAfile "$NAME-ca/ca.crt" "$path.crt" >/dev/null ||
+    [ ! -e "$path.crt" ] || openssl verify -no_check_time -partial_chain -CAfile "$NAME-ca/ca.crt" "$path.crt" >/dev/null ||
         fail "no CA in the secret $NAME-ca has signed $2-$3.crt in the secret $1; add that CA to ca.crt. To start" \
             "over with a new CA, uninstall the release and delete the secret $1."
     cmp -s {"$NAME-ca","$1"}/ca.crt || { cp "$NAME-ca/ca.crt" "$1" && touch "$1.changed"; }
@@ -300,19 +300,23 @@ restart_next() {
     echo "restarting $name" >/proc/1/fd/1
 }
 
-# Prints the ready nodes that still use another key than their certificate in the secret has.
+# Prints the nodes that still use another key than their certificate in the secret has.
 nodes_with_old_keys() {
-    local ready node ip served
+    local running node ip is_ready served
     [[ $TLS == chart || $TLS == secret ]] || return 0
     read_secret "$NODE_SECRET"
-    ready=$(pods | jq -r "select(.is_ready and (.is_stopping | not) and .node <= $REPLICAS) | [.node, .ip] | @tsv")
-    [ -n "$ready" ] || return 0
-    while read -r node ip; do
+    running=$(pods | jq -r "select(.has_started and (.is_stopping | not) and .node <= $REPLICAS)
+        | [.node, .ip, .is_ready] | @tsv")
+    [ -n "$running" ] || return 0
+    while read -r node ip is_ready; do
         [[ $ip != *:* ]] || ip=[$ip]
         served=$({ timeout 10 openssl s_client -connect "$ip:7101" </dev/null 2>/dev/null || true; } |
-            openssl x509 -noout -pubkey 2>/dev/null) || fail "$NAME-$node does not answer; check it, and repeat the command"
+            openssl x509 -noout -pubkey 2>/dev/null) || {
+            [ "$is_ready" = true ] || continue
+            fail "$NAME-$node does not answer; check it, and repeat the command"
+        }
         [ "$served" = "$(openssl x509 -in "$NODE_SECRET/node-$node.crt" -noout -pubkey)" ] || echo "$node"
-    done <<<"$ready"
+    done <<<"$running"
 }
 
 finish() {
