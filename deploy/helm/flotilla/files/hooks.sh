@@ -167,7 +167,8 @@ check_unused_claims() {
         .items[].metadata | select(.annotations[\"$DRAINED\"] == null) | .name
         | select((ltrimstr(\$prefix) | tonumber? // 0) > \$replicas and startswith(\$prefix))")
     [ -z "$claims" ] || fail "replicas is $REPLICAS, but an earlier installation may have left data in" $claims \
-        "as well; install with as many replicas as it had, and then lower the number, or delete those claims"
+        "as well; install with as many replicas as it had, and then lower the number. To discard all of its data" \
+        "instead, delete every claim data-$NAME-N."
 }
 
 # check_change STATEFUL_SET: refuses the changes after which a restarted node could not join the others.
