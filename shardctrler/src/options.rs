@@ -1,13 +1,13 @@
 //! Limits on the size of the controller's state.
 
-use flotilla_types::cluster_version::SUPPORTED;
+use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
 
 /// The controller's retention limits. They must be identical on every replica, because they determine which
 /// commands are refused and which rows are deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// The highest cluster version of the build. Only this option may differ between replicas.
-    pub cluster_version_max: u32,
+    /// The cluster versions of the build. Only this option may differ between replicas.
+    pub cluster_versions: SupportedVersions,
     /// The number of newest configs that are retained even if every group has settled them (finished their
     /// shard moves). Default: 1000.
     pub retained_configs_min: u64,
@@ -24,7 +24,7 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            cluster_version_max: SUPPORTED.max,
+            cluster_versions: SUPPORTED,
             retained_configs_min: 1000,
             retained_configs_max: 10_000,
             cached_responses_max: 1024,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotilla_cloud_migration::{Backups, CutoverState, Job, RestoreRecord};
-use flotilla_types::cluster_version::{FIRST, SECOND, check_known};
+use flotilla_types::cluster_version::{FIRST, SECOND};
 use flotilla_types::engine::prefix_end;
 use flotilla_types::wire::decode_strict;
 use flotilla_types::{
@@ -190,7 +190,7 @@ impl StateMachine for ShardCtrler {
             None => ShardConfig::default(),
         };
         // Later rows of a newer version could look corrupt.
-        check_known(latest.cluster_version, options.cluster_version_max)?;
+        options.cluster_versions.check_state(latest.cluster_version)?;
         let backups: Backups = read(rows, &RowKey::Backups)?.unwrap_or_default();
         let registry = Registry {
             revision: counters.revision,
@@ -224,12 +224,12 @@ impl StateMachine for ShardCtrler {
 
     fn apply(&mut self, rows: &mut IndexedWriteBatch<'_>, command: Command) -> Result<Response, EngineError> {
         let response = apply::apply(self, rows, &command)?;
-        check_known(self.cluster_version(), self.options.cluster_version_max)?;
+        self.options.cluster_versions.check_state(self.cluster_version())?;
         Ok(response)
     }
 
     fn cluster_version(&self) -> u32 {
-        self.latest_config.cluster_version.max(FIRST)
+        self.latest_config.cluster_version
     }
 
     fn required_version(command: &Command) -> u32 {

@@ -1,6 +1,6 @@
 //! The options of a shard group. They must be the same on all replicas and must never change.
 
-use flotilla_types::cluster_version::SUPPORTED;
+use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
 use flotilla_types::{ConfigNum, GroupId};
 
 /// A group's identity and limits.
@@ -14,14 +14,14 @@ pub struct Options {
     pub shards: u32,
     /// The limits. They affect the result of `apply`, so changing them would make replicas diverge.
     pub limits: KvLimits,
-    /// The highest cluster version of the build. Only this option may differ between replicas.
-    pub cluster_version_max: u32,
+    /// The cluster versions of the build. Only this option may differ between replicas.
+    pub cluster_versions: SupportedVersions,
 }
 
 impl Options {
     /// Returns the options of a group with the default limits.
     pub fn new(gid: GroupId, incarnation: ConfigNum, shards: u32) -> Self {
-        Self { gid, incarnation, shards, limits: KvLimits::default(), cluster_version_max: SUPPORTED.max }
+        Self { gid, incarnation, shards, limits: KvLimits::default(), cluster_versions: SUPPORTED }
     }
 }
 

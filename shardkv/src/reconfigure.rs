@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use flotilla_types::cluster_version::check_known;
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{ConfigNum, EngineError, GroupId, IndexedWriteBatch, ShardConfig, ShardId, Wire};
 
@@ -43,7 +42,7 @@ impl ShardKv {
         if let Some(refusal) = self.config_refusal(&config) {
             return Ok(refusal);
         }
-        check_known(config.cluster_version, self.options.cluster_version_max)?;
+        self.options.cluster_versions.check_state(config.cluster_version)?;
         let is_base = self.configs.is_empty();
         rows.put(RowKey::Config { num }.encode(), config.to_bytes());
         Arc::make_mut(&mut self.configs).insert(num, Arc::new(config));

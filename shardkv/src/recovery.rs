@@ -20,7 +20,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flotilla_types::cluster_version::check_known;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::{
     ConfigNum, EngineError, GroupId, IndexedWriteBatch, Reader, ShardConfig, ShardId, StateMachine, Wire,
@@ -152,7 +151,7 @@ impl ShardKv {
             let message = format!("this group is restoring a dump, or was not paused by recovery {recovery}");
             return Ok(Reply::refused(Code::NotReady, message));
         }
-        check_known(config.cluster_version, self.options.cluster_version_max)?;
+        self.options.cluster_versions.check_state(config.cluster_version)?;
         self.forget_moves(rows, config)?;
         let mut refilling = false;
         for (shard, owner) in config.owners() {

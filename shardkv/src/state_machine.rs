@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_types::cluster_version::{FIRST, check_known};
+use flotilla_types::cluster_version::{FIRST, NONE};
 use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::KEY_BYTES_MAX;
 use flotilla_types::state_machine::{Outage, Sideloaded};
@@ -261,7 +261,7 @@ impl StateMachine for ShardKv {
         kv.group = decode_strict(group)?;
         kv.configs = Arc::new(open_configs(rows)?);
         // Later rows of a newer version could look corrupt.
-        check_known(kv.cluster_version(), options.cluster_version_max)?;
+        options.cluster_versions.check_state(kv.cluster_version())?;
         kv.pending_source_gcs = Arc::new(open_pending_source_gcs(rows)?);
         kv.freezes = Arc::new(open_freezes(rows)?);
         for row in rows.scan(&RowKey::SHARDS, &prefix_end(&RowKey::SHARDS)) {
@@ -290,7 +290,8 @@ impl StateMachine for ShardKv {
     }
 
     fn cluster_version(&self) -> u32 {
-        self.latest_config().map_or(FIRST, |config| config.cluster_version)
+        // The group has made up config 0, whatever version the cluster was created with.
+        self.latest_config().filter(|config| config.num > 0).map_or(NONE, |config| config.cluster_version)
     }
 
     fn required_version(command: &Command) -> u32 {

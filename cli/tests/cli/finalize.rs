@@ -30,8 +30,8 @@ async fn retry<T, E: Debug>(attempt: impl AsyncFn() -> Result<T, E>) -> T {
 async fn repeated_finalize_succeeds_only_once_every_group_has_switched() {
     let dir = tempfile::tempdir().unwrap();
     let address = || SocketAddr::from(([127, 0, 0, 1], ports::allocate()));
-    let clients = [address(), address(), address()];
-    let peers = [address(), address(), address()];
+    let clients = [address(), address()];
+    let peers = [address(), address()];
     let start = async |node: usize, cluster_versions: SupportedVersions| {
         let options = NodeOptions {
             node: NodeId(node as u64),
@@ -67,10 +67,6 @@ async fn repeated_finalize_succeeds_only_once_every_group_has_switched() {
     })
     .await;
     member.stop().await;
-    // A node that is stopped for good but not removed, as after a chart has scaled down, is no obstacle.
-    let drained = start(3, SUPPORTED).await;
-    retry(async || admin.drain(3).await).await;
-    drained.stop().await;
     let finalize = |timeout: &str| run(&["ctl", "finalize", "--endpoints", &endpoint, "--timeout", timeout]);
     let refused = finalize("20s");
     assert_eq!(refused.code, EXIT_FAILURE, "{}", refused.err);

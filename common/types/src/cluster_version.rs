@@ -2,9 +2,13 @@
 //!
 //! It is a field of every [config](crate::ShardConfig), so the replicas of a group switch at the same log
 //! index. Only `flotilla ctl finalize` raises it. Until then, a new build must behave like its predecessor.
-//! `CONTRIBUTING.md` has the rules.
+//! Each replica then takes a snapshot and purges the entries of the earlier version, so a release never
+//! applies entries that are older than its predecessor's. `CONTRIBUTING.md` has the rules.
 
 use crate::EngineError;
+
+/// The version of a replica that has no config yet, and therefore no data. Every release supports it.
+pub const NONE: u32 = 0;
 
 /// The cluster version of the first release.
 pub const FIRST: u32 = 1;
@@ -33,17 +37,19 @@ impl SupportedVersions {
         if found < self.min {
             return Err(Unsupported::TooOld { found, min: self.min });
         }
-        check_known(found, self.max)
+        if found > self.max {
+            return Err(Unsupported::TooNew { found, max: self.max });
+        }
+        Ok(())
     }
-}
 
-/// Checks that a build whose highest version is `max` can use data of version `found`. There is no lower
-/// limit, because a new replica may replay a log that began several releases ago.
-///
-/// # Errors
-/// Returns [`Unsupported::TooNew`] if it cannot.
-pub fn check_known(found: u32, max: u32) -> Result<(), Unsupported> {
-    if found > max { Err(Unsupported::TooNew { found, max }) } else { Ok(()) }
+    /// Like [`Self::check`], but for the state of a replica, whose version may be [`NONE`].
+    ///
+    /// # Errors
+    /// Returns [`Unsupported`] if this build cannot apply entries to that state.
+    pub fn check_state(self, found: u32) -> Result<(), Unsupported> {
+        if found == NONE { Ok(()) } else { self.check(found) }
+    }
 }
 
 /// Why this build cannot use a cluster or its data, although nothing is corrupt.

@@ -36,7 +36,7 @@ use crate::wire::Wire;
 /// 5. `apply` changes nothing but `self` and the write batch. A replica may drop both and apply a command
 ///    again.
 /// 6. What `apply` does depends on [`StateMachine::cluster_version`], never on the build. `open` and `apply`
-///    fail with [`EngineError::needs_upgrade`] if that version is above the build's.
+///    fail with [`EngineError::needs_upgrade`] if the build does not support that version.
 ///
 /// Cloning must be cheap. The replica clones the state machine once per apply batch, so that readers keep
 /// the version they hold.
@@ -79,7 +79,8 @@ pub trait StateMachine:
         command: Self::Command,
     ) -> Result<Self::Response, EngineError>;
 
-    /// Returns the [cluster version](crate::cluster_version) that the state has reached. It never decreases.
+    /// Returns the [cluster version](crate::cluster_version) that the state has reached. It never decreases,
+    /// and is [`NONE`](crate::cluster_version::NONE) before the first config.
     fn cluster_version(&self) -> u32 {
         crate::cluster_version::FIRST
     }

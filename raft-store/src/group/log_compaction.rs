@@ -6,6 +6,9 @@
 //!
 //! A checkpoint hard-links SSTs, so their space is not freed when a compaction deletes them. The snapshot is
 //! therefore also refreshed whenever the database reports that it has freed space.
+//!
+//! A new cluster version triggers a snapshot too, and the suffix never reaches back before it. Neither a
+//! restarted nor a new replica then applies entries of the earlier version, which the next release cannot do.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +83,9 @@ impl LogCompactor {
     ) {
         let phase = stagger_phase(member);
         let mut phases_early = phase;
-        let mut retry_at = None;
+        // The replica may have stopped between the snapshot of a new cluster version and its purge.
+        let purged = self.log.bounds().purged.map(|id| id.index);
+        let mut retry_at = (purged < self.replica.finalized_at()).then(Instant::now);
         loop {
             // Whether the latest snapshot may still hard-link SSTs that the database has deleted.
             let pins_freed_files = *freed.borrow_and_update() > 0;
@@ -130,13 +135,15 @@ impl LogCompactor {
         applied.map_or(0, |index| index + 1) > self.snapshot_next_index()
     }
 
-    /// Returns whether the entry or byte threshold is reached. Both are lowered by a quarter for each of
-    /// `phases_early`.
+    /// Returns whether the entry or byte threshold is reached, or the cluster version has changed. Both
+    /// thresholds are lowered by a quarter for each of `phases_early`.
     fn is_snapshot_due(&self, applied: Option<u64>, phases_early: u32) -> bool {
         let staggered = |limit: u64| limit - limit / u64::from(STAGGER_PHASES) * u64::from(phases_early);
         let applied = applied.map_or(0, |index| index + 1);
-        let entries = applied.saturating_sub(self.snapshot_next_index());
+        let snapshot_next = self.snapshot_next_index();
+        let entries = applied.saturating_sub(snapshot_next);
         entries >= staggered(self.limits.snapshot_entries).max(1)
+            || self.replica.finalized_at().is_some_and(|index| (snapshot_next..applied).contains(&index))
             || (entries > 0 && self.log.appended_bytes() >= staggered(self.limits.snapshot_log_bytes))
             || (entries > 0 && self.log.share.exceeds_log_share(self.limits.snapshot_log_bytes))
             || (entries >= FAILPOINT_SNAPSHOT_ENTRIES && self.peers.faults.fires(failpoint::EARLY_SNAPSHOT))
@@ -171,7 +178,8 @@ impl LogCompactor {
             self.log.purge(applied);
         }
         let keep_entries = self.peers.faults.choose(failpoint::FULL_LOG_PURGE, self.limits.keep_entries, 0);
-        let purge_limit = self.log.purge_limit(keep_entries, self.limits.keep_bytes);
+        let purge_limit =
+            self.log.purge_limit(keep_entries, self.limits.keep_bytes).max(self.replica.finalized_at());
         let Some(upto) = self.snapshot_next_index().checked_sub(1).min(purge_limit) else {
             return PurgeOutcome::Done;
         };

@@ -67,6 +67,9 @@ pub(crate) struct AppliedState {
     /// The group's membership as of that entry.
     #[prost(message, optional, tag = "2")]
     pub membership: Option<pb::StoredMembership>,
+    /// The index of the last entry that has raised the cluster version, if any has.
+    #[prost(uint64, optional, tag = "3")]
+    pub finalized_at: Option<u64>,
 }
 
 const CRC_BYTES: usize = 4;

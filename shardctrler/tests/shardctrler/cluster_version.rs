@@ -9,6 +9,7 @@ use flotilla_shardctrler::api::command::{
 use flotilla_shardctrler::api::recovery::{Assign, Begin, Recover, Step};
 use flotilla_shardctrler::api::{RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::{CachedResponse, Code, Options, RECOVERY_STEP, RowKey, ShardCtrler};
+use flotilla_types::cluster_version::SupportedVersions;
 use flotilla_types::{Engine, IndexedWriteBatch, Reader, StateMachine, Wire, WriteBatch};
 
 use crate::access::Cluster;
@@ -42,7 +43,7 @@ fn run<const N: usize>(cluster: &mut Cluster, steps: [(Kind, Code); N]) {
 /// Returns a cluster at version 1 whose only node supports the versions up to 3.
 fn upgraded() -> Cluster {
     let mut cluster = Cluster::new();
-    cluster.0.options.cluster_version_max = 3;
+    cluster.0.options.cluster_versions.max = 3;
     cluster.0.reopen();
     run(&mut cluster, [(register(1, 1, 3), Code::Ok)]);
     cluster
@@ -123,13 +124,22 @@ fn standby_is_finalized_only_between_the_loads_of_its_bases() {
 #[test]
 fn old_build_neither_applies_nor_opens_a_newer_version() {
     let mut cluster = upgraded();
-    let options = Options { cluster_version_max: 1, ..Options::default() };
+    let options = Options { cluster_versions: SupportedVersions { min: 1, max: 1 }, ..Options::default() };
     let view = cluster.0.engine.view();
     let mut old = ShardCtrler::open(&options, &view).expect("a rollback is still possible");
     let applied = old.apply(&mut IndexedWriteBatch::new(&view), command(finalize(2)));
     assert!(applied.is_err_and(|error| error.needs_upgrade()));
     run(&mut cluster, [(finalize(2), Code::Ok)]);
     assert!(ShardCtrler::open(&options, &cluster.0.engine.view()).is_err_and(|error| error.needs_upgrade()));
+}
+
+#[test]
+fn later_build_opens_only_a_finalized_state() {
+    let mut cluster = upgraded();
+    let options = Options { cluster_versions: SupportedVersions { min: 2, max: 3 }, ..Options::default() };
+    assert!(ShardCtrler::open(&options, &cluster.0.engine.view()).is_err_and(|error| error.needs_upgrade()));
+    run(&mut cluster, [(finalize(2), Code::Ok)]);
+    ShardCtrler::open(&options, &cluster.0.engine.view()).expect("it supports version 2");
 }
 
 #[test]

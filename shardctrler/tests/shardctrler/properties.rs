@@ -18,7 +18,7 @@ use proptest::test_runner::TestRunner;
 /// Returns limits that are small enough for short command sequences to reach.
 fn small_options() -> Options {
     Options {
-        cluster_version_max: SECOND,
+        cluster_versions: flotilla_types::cluster_version::SUPPORTED,
         retained_configs_min: 3,
         retained_configs_max: 8,
         cached_responses_max: 4,

@@ -363,7 +363,7 @@ fn without_duplicate_restore_keys(mut kinds: Vec<Kind>) -> Vec<Kind> {
 fn group() -> Group {
     let mut options = Options::new(GroupId(1), ConfigNum(1), 3);
     // A corrupted config may have any cluster version, and an unknown one stops the replica by design.
-    options.cluster_version_max = u32::MAX;
+    options.cluster_versions.max = u32::MAX;
     options.limits.session_rows_max = 3;
     options.limits.session_window_ms = 4;
     options.limits.expire_keys_max = 1;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use flotilla_shardctrler::Options;
 use flotilla_shardctrler::api::command::Command;
 use flotilla_types::Wire;
+use flotilla_types::cluster_version::{FIRST, SupportedVersions};
 
 use super::choices::Choices;
 use flotilla_shardctrler_testkit::TestCtrler;
@@ -18,7 +19,7 @@ const BYTES_MAX: usize = 8 * 1024;
 
 /// Limits that are small enough for short inputs to reach.
 const SMALL_LIMITS: Options = Options {
-    cluster_version_max: u32::MAX,
+    cluster_versions: SupportedVersions { min: FIRST, max: u32::MAX },
     retained_configs_min: 3,
     retained_configs_max: 8,
     cached_responses_max: 4,

@@ -41,7 +41,7 @@ pub fn run(data: &[u8]) {
 // source for shard 2.
 fn new_group() -> Group {
     let mut options = Options::new(GroupId(1), ConfigNum(1), 3);
-    options.cluster_version_max = u32::MAX;
+    options.cluster_versions.max = u32::MAX;
     options.limits.session_rows_max = 3;
     options.limits.session_window_ms = 4;
     options.limits.expire_keys_max = 1;

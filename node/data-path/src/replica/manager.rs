@@ -266,9 +266,9 @@ impl ReplicaManager {
 
     async fn try_open(&self, replica: ReplicaId) -> Result<(), StoreError> {
         self.admit_replica(replica)?;
-        let cluster_version_max = self.context.identity.cluster_versions.max;
+        let cluster_versions = self.context.identity.cluster_versions;
         let hosted = if replica.gid == GroupId::CONTROLLER {
-            let options = flotilla_shardctrler::Options { cluster_version_max, ..Default::default() };
+            let options = flotilla_shardctrler::Options { cluster_versions, ..Default::default() };
             let group = self.open_group::<ShardCtrler>(replica, options, None).await?;
             let running =
                 self.start_tasks(replica, &group, Arc::new(NoopExecutor), HostedReplica::Controller);
@@ -298,7 +298,7 @@ impl ReplicaManager {
                 incarnation,
                 shards,
                 limits: self.context.options.settings.kv_limits,
-                cluster_version_max,
+                cluster_versions,
             };
             let group = self.open_group::<ShardKv>(replica, options, self.forced_membership(replica)).await?;
             self.start_tasks(

@@ -2,8 +2,8 @@
 //!
 //! `make record-release` runs these tests in a mode in which they first write the files of the workspace's
 //! version. Once that version is tagged, its files never change. A failure here means that a change needs a
-//! gate (see `CONTRIBUTING.md`), not that the files need to be recorded again. Only a release's
-//! `data.tar.gz` is ever deleted, once this build no longer supports its cluster version.
+//! gate (see `CONTRIBUTING.md`), not that the files need to be recorded again. A release's
+//! `data.tar.gz` and logs are deleted once this build no longer supports its cluster version.
 
 mod definitions;
 mod interop;

@@ -13,6 +13,8 @@ use flotilla_proto::{ctrl_v1 as ctrl, kv_v1 as kv};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler_testkit::recording::DIRECTORY_VARIABLE;
 use flotilla_shardkv::ShardKv;
+use flotilla_shardkv::api::recovery::{RecoveryStep, StepKind};
+use flotilla_types::cluster_version::SUPPORTED;
 use flotilla_types::wire::decode_strict;
 use flotilla_types::{
     ConfigNum, Engine, EngineError, GroupId, IndexedWriteBatch, MemEngine, Reader, StateMachine, Wire,
@@ -59,10 +61,10 @@ struct Checkpoint {
     digest: u64,
 }
 
-/// Returns the numeric fields in the `Debug` text of options, except for the build's cluster version.
+/// Returns the numeric fields in the `Debug` text of options, except for the build's cluster versions.
 pub fn numbers(text: &str) -> Numbers {
     let fields = text.split([',', '{', '}']).filter_map(|field| field.trim().split_once(": "));
-    let fields = fields.filter(|(name, _)| *name != "cluster_version_max");
+    let fields = fields.filter(|(name, _)| !["min", "max"].contains(name));
     let parse = |value: &str| value.trim_matches(|c: char| !c.is_ascii_digit()).parse::<u64>().ok();
     fields.filter_map(|(name, value)| Some((name.to_owned(), parse(value)?))).collect()
 }
@@ -86,6 +88,10 @@ trait Replayed: StateMachine<Options: std::fmt::Debug> {
 
     /// Removes the text for humans, which a release may reword.
     fn clear_messages(response: &mut Self::Response);
+
+    /// Replaces the previous release's cluster version, at which most tests run, by this release's own. The
+    /// next release, which must reproduce the logs, does not support the former.
+    fn raise_version(command: &mut Self::Command);
 
     /// Asserts that `commands` include every kind.
     fn assert_complete(commands: Vec<Self::Command>);
@@ -127,6 +133,17 @@ impl Replayed for ShardKv {
         }
     }
 
+    fn raise_version(command: &mut Self::Command) {
+        let config = match &mut command.kind {
+            Some(kv::command::Kind::Reconfigure(config)) => Some(config),
+            Some(kv::command::Kind::Recovery(RecoveryStep {
+                kind: Some(StepKind::Reset(reset)), ..
+            })) => reset.config.as_mut(),
+            _ => None,
+        };
+        config.into_iter().for_each(|config| raise(&mut config.cluster_version));
+    }
+
     fn assert_complete(commands: Vec<Self::Command>) {
         let ops = commands.iter().filter_map(|command| match &command.kind {
             Some(kv::command::Kind::Write(write)) => write.op.clone(),
@@ -158,6 +175,14 @@ impl Replayed for ShardCtrler {
         response.message.clear();
     }
 
+    fn raise_version(command: &mut Self::Command) {
+        match &mut command.kind {
+            Some(ctrl::command::Kind::Bootstrap(bootstrap)) => raise(&mut bootstrap.cluster_version),
+            Some(ctrl::command::Kind::Register(register)) => raise(&mut register.cluster_version_max),
+            _ => {}
+        }
+    }
+
     fn assert_complete(commands: Vec<Self::Command>) {
         let migrations = commands.iter().filter_map(|command| match &command.kind {
             Some(ctrl::command::Kind::Migration(migration)) => Some(migration.clone()),
@@ -166,6 +191,10 @@ impl Replayed for ShardCtrler {
         assert_every_kind(migrations.collect());
         assert_every_kind(commands);
     }
+}
+
+fn raise(version: &mut u32) {
+    *version = SUPPORTED.max.max(*version);
 }
 
 /// Asserts that each case of the `oneof` of `T` occurs in `messages`. The cases are the fields that survive
@@ -244,7 +273,9 @@ fn record<M: Replayed>() -> Logs {
         let mut log = Log { name, options, sideloads: logs.len() % 2 == 0, ..Log::default() };
         while contents.has_remaining() {
             let len = contents.get_u32() as usize;
-            log.commands.push(contents.split_to(len));
+            let mut command = M::Command::decode_from(contents.split_to(len)).expect("a recorded command");
+            M::raise_version(&mut command);
+            log.commands.push(command.to_bytes());
         }
         // The log of a test that pretends to be a later release ends where this release would stop.
         log.checkpoints = loop {
