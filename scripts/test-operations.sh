@@ -1,29 +1,43 @@
 #!/usr/bin/env bash
 # Loads three nodes, adds a node, replaces a failed one, takes a backup and restores it into a new cluster.
 #
-#   scripts/test-operations.sh FLOTILLA [MEGABYTES]
+#   scripts/test-operations.sh FLOTILLA FLOTILLA_LAB [MEGABYTES]
 #
-# The rows have 1,000 bytes and hardly compress; the default is 10,000 MB. After each change, the replicas
-# must be identical and an export must have the digest of the input. Each step prints its duration, the peak
-# memory of any node, and the peak disk use of all nodes and the backup. Allow five to six times the size in
-# TMPDIR, where a failed run leaves its logs and data. The nodes listen above BASE_PORT (9300).
-# The script needs Linux, jq and openssl.
+# The rows have 1,000 bytes and hardly compress; the default is 10,000 MB. A cgroup limits each node and its
+# page cache to MEMORY_MIB (1024). Clients read and write other keys until the backup is done, and must get no
+# error. After each change, the replicas must be identical and an export must have the digest of the input.
+# Each step prints its duration, the peak memory of any node, and the peak disk use of all nodes and the backup.
+# Allow five to six times the size in TMPDIR, where a failed run leaves its logs and data. The nodes listen above
+# BASE_PORT (9300). The script needs root, Linux, jq and openssl.
 
 set -euo pipefail
 
-FLOTILLA=$(realpath "${1:?usage: scripts/test-operations.sh FLOTILLA [MEGABYTES]}")
+FLOTILLA=$(realpath "${1:?usage: scripts/test-operations.sh FLOTILLA FLOTILLA_LAB [MEGABYTES]}")
+LAB=$(realpath "$2")
 DIR=$(mktemp -d)
-readonly FLOTILLA DIR ROWS=$((${2:-10000} * 1000)) BASE_PORT=${BASE_PORT:-9300} WAIT_SECONDS=7200
+readonly FLOTILLA LAB DIR ROWS=$((${3:-10000} * 1000)) BASE_PORT=${BASE_PORT:-9300} WAIT_SECONDS=7200
 readonly CONTROLLERS="1=127.0.0.1:$((BASE_PORT + 301)),2=127.0.0.1:$((BASE_PORT + 302)),\
 3=127.0.0.1:$((BASE_PORT + 303))"
 export FLOTILLA_ENDPOINTS="127.0.0.1:$((BASE_PORT + 1)),$((BASE_PORT + 2))" FLOTILLA_TIMEOUT=60s LC_ALL=C
-export FLOTILLA_MEMORY_LIMIT_BYTES=${FLOTILLA_MEMORY_LIMIT_BYTES:-2GiB}
+if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
+    readonly CGROUP=/sys/fs/cgroup/flotilla-$$ LIMIT_FILE=memory.max
+else
+    own=$(awk -F : '$2 == "memory" { print $3 }' /proc/self/cgroup)
+    readonly CGROUP=/sys/fs/cgroup/memory$own/flotilla-$$ LIMIT_FILE=memory.limit_in_bytes
+fi
 pids=()
+
+clean_up() {
+    jobs -p | xargs -r kill -9 || true
+    wait
+    rmdir "$CGROUP"-* || true
+    [ ! -d "$DIR" ] || { tail -n 30 "$DIR/log"; echo FAILED; } >&3
+}
 
 # The commands write to the log, and the results go to descriptor 3.
 echo "test-operations: $ROWS rows; the log is $DIR/log"
 exec 3>&1 >"$DIR/log" 2>&1
-trap 'jobs -p | xargs -r kill -9 || true; [ ! -d "$DIR" ] || { tail -n 30 "$DIR/log"; echo FAILED; } >&3' EXIT
+trap clean_up EXIT
 
 flotilla() {
     timeout --foreground "$WAIT_SECONDS" "$FLOTILLA" "$@"
@@ -35,9 +49,31 @@ rows() {
 }
 
 start_node() {
-    "$FLOTILLA" node --node "$1" --cluster "$cluster" --dir "$DIR/node-$1" --controllers "$CONTROLLERS" \
-        --listen "127.0.0.1:$((BASE_PORT + $1))" --backup-dirs "$DIR/backups" >>"$DIR/node-$1.log" 2>&1 &
+    mkdir -p "$CGROUP-$1"
+    echo $((${MEMORY_MIB:-1024} << 20)) >"$CGROUP-$1/$LIMIT_FILE"
+    (
+        echo "$BASHPID" >"$CGROUP-$1/cgroup.procs"
+        exec "$FLOTILLA" node --node "$1" --cluster "$cluster" --dir "$DIR/node-$1" --controllers "$CONTROLLERS" \
+            --listen "127.0.0.1:$((BASE_PORT + $1))" --backup-dirs "$DIR/backups"
+    ) >>"$DIR/node-$1.log" 2>&1 &
     pids[$1]=$!
+}
+
+# The benchmark checks its keys for lost writes and stale reads.
+run_clients() {
+    until [ -e "$DIR/stop" ]; do
+        "$LAB" bench --json --op mixed --prefix live: --keys 500 --rate 100 --warm-up 0 --duration 20s --disk "$DIR" |
+            jq -c . >>"$DIR/clients"
+    done
+}
+
+stop_clients() {
+    touch "$DIR/stop"
+    wait "$clients"
+    jq -sr '"clients: \(map(.ops) | add) operations, \(map(.errors) | add) errors, " +
+        "median p99 \(map(.p99_us) | sort | .[length / 2 | floor] / 1000 | round) ms, " +
+        "slowest \(map(.max_us) | max / 1000 | round) ms"' "$DIR/clients" >&3
+    jq -se 'all(.errors == 0)' "$DIR/clients"
 }
 
 destroy_node() {
@@ -101,7 +137,7 @@ restore() {
 
 verify() {
     flotilla check
-    found=$(flotilla export - | grep -v '^#' | openssl sha256)
+    found=$(flotilla export - | grep -v -e '^#' -e '^live:' | openssl sha256)
     [ "$found" = "$expected" ] || { echo "the export has $found instead of $expected"; exit 1; }
 }
 
@@ -128,7 +164,11 @@ mkdir "$DIR/backups"
 expected=$(rows | openssl sha256)
 while sleep 2; do sample_disk; done &
 sampler=$!
-for name in create_cluster load verify add_node verify replace_node verify back_up; do step "$name"; done
+step create_cluster
+run_clients &
+clients=$!
+for name in load verify add_node verify replace_node verify back_up; do step "$name"; done
+stop_clients
 for node in "${!pids[@]}"; do destroy_node "$node"; done
 for name in create_cluster restore verify; do step "$name"; done
 for node in "${!pids[@]}"; do destroy_node "$node"; done

@@ -1,53 +1,34 @@
 #!/usr/bin/env bash
-# Tests a rolling upgrade from this source to a made-up next release, and then tests those tests.
+# Tests the upgrade from the previous release, which it builds from git in TARGET/previous, to TARGET/debug.
 #
 #   scripts/test-upgrade.sh TARGET [CHAOS_FLAGS...]
 #
-# The next release is a copy of the source with tests/compat/next-release.patch, built in TARGET/next-release.
-# It has one gated change, and REMOVE_GATE=1 removes the gate. The replay of the recorded logs and a chaos run
-# of both builds must pass with the gate, and must both report the divergence without it.
+# First, test-upgrade.py follows an operator with backups and standbys. Then two chaos runs mix both builds under
+# faults, roll back, upgrade and finalize: one with this release's Rust client, and one with the previous one's.
 
 set -euo pipefail
 
+# Release 0.1.0.
+readonly COMMIT=b39185d181223f13f285f66af8520b63723f0c4f
+
 TARGET=$(realpath -m "${1:?usage: scripts/test-upgrade.sh TARGET [CHAOS_FLAGS...]}")
 shift
-readonly TARGET NEXT="$TARGET/next-release" CHAOS_FLAGS=("$@")
-readonly TESTS=(--workspace --test compat --test cli)
+readonly TARGET NEW=$TARGET/debug SOURCE=$TARGET/previous/$COMMIT
+readonly OLD=$SOURCE/target/release
+PYTHON=$(scripts/tool.sh python)
 
-cargo build "${TESTS[@]}" --test lab
+if [ ! -d "$SOURCE" ]; then
+    mkdir -p "$SOURCE.new"
+    git archive "$COMMIT" | tar -x -C "$SOURCE.new"
+    mv "$SOURCE.new" "$SOURCE"
+fi
+env -u CARGO_TARGET_DIR -u MAKEFLAGS FLOTILLA_COMMIT="${COMMIT:0:9}" make -C "$SOURCE" lab CARGO_FLAGS=--locked
+"$PYTHON" -m pip install --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation --upgrade \
+    --target "$SOURCE/site" "$SOURCE/client/python"
 
-# With the same modification times and the same wrapper, cargo compiles only what the patch affects.
-rm -rf "$NEXT"
-mkdir -p "$NEXT/target"
-{ git ls-files -z --cached --others --exclude-standard && printf '.tools/rocksdb.toml\0'; } |
-    xargs -0 cp -a --parents -t "$NEXT"
-cp -a "$TARGET/debug" "$NEXT/target"
-patch -d "$NEXT" -p1 <tests/compat/next-release.patch
-export RUSTC_WORKSPACE_WRAPPER="${RUSTC_WORKSPACE_WRAPPER:-$PWD/scripts/rustc-wrapper}"
-export CARGO_TARGET_DIR="$NEXT/target"
-cd "$NEXT"
-
-replay() {
-    cargo test "${TESTS[@]}" replay::
-}
-
-chaos() {
-    "$TARGET/debug/flotilla-lab" chaos --old-binary "$TARGET/debug/flotilla" \
-        --binary "$NEXT/target/debug/flotilla" --dir "$NEXT" --clients 16 --rate 500 "${CHAOS_FLAGS[@]}"
-}
-
-# fails_without_gate TEST PATTERN: runs TEST without the gate, and expects a failure that prints PATTERN.
-fails_without_gate() {
-    if REMOVE_GATE=1 "$1" >"$1.log" 2>&1 || ! grep -m 1 -E "$2" "$1.log" | cut -c 1-300; then
-        echo "test-upgrade: the $1 test did not detect the removed gate; see $NEXT/$1.log" >&2
-        exit 1
-    fi
-}
-
-replay
-fails_without_gate replay 'this build diverges'
-chaos 2>&1 | tee gated.log
-grep -q 'only the gated write of a batch is refused' gated.log
-grep -q 'the old build refuses to start' gated.log
-fails_without_gate chaos 'VIOLATION upgrade: .*DIFFER'
-echo "test-upgrade: both tests pass with the gate and fail without it"
+PYTHONPATH=$SOURCE/site "$PYTHON" scripts/test-upgrade.py "$OLD/flotilla" "$NEW/flotilla"
+for clients in "$NEW" "$OLD"; do
+    "$clients/flotilla-lab" chaos --old-binary "$OLD/flotilla" --binary "$NEW/flotilla" \
+        --redis --clients 16 --rate 500 --seconds 150 "$@"
+done
+echo "test-upgrade: passed"

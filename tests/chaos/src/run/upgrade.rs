@@ -9,7 +9,6 @@ use anyhow::{Context, Result, bail, ensure};
 use flotilla_proto::ctrl_v1::{GroupState, NewGroup};
 use flotilla_types::{GroupId, ShardId};
 use flotilla_workload::{Workload, WorkloadOptions};
-use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::context::RunContext;
@@ -90,11 +89,7 @@ async fn take_step(ctx: &RunContext, options: &ChaosOptions, step: Step) -> Resu
 async fn finalize(ctx: &RunContext, options: &ChaosOptions) -> Result<()> {
     let admin = ctx.client.admin();
     let before = admin.query(None).await?.config.unwrap_or_default().cluster_version;
-    if is_gated_write_refused(ctx).await? {
-        (options.progress)("only the gated write of a batch is refused");
-    }
     flotilla(ctx, options, &["ctl", "finalize", "--timeout=60s"]).await?;
-    ensure!(!is_gated_write_refused(ctx).await?, "the gated write is still refused after finalize");
     if admin.query(None).await?.config.unwrap_or_default().cluster_version == before {
         let nodes = admin.registry().await?.nodes;
         ensure!(nodes.iter().all(|node| node.cluster_version_max == before), "finalize changed nothing");
@@ -111,22 +106,6 @@ async fn finalize(ctx: &RunContext, options: &ChaosOptions) -> Result<()> {
     ensure!(!status.success() && log.contains("upgrade this node"), "the old build ended with:\n{log}");
     (options.progress)("the old build refuses to start");
     start(ctx, node, Build::New).await
-}
-
-/// Sends a write that the made-up next release gates, among others to its shard, which share its batch and
-/// must succeed. Deletes of missing keys leave nothing behind.
-async fn is_gated_write_refused(ctx: &RunContext) -> Result<bool> {
-    let client = ctx.client.with_timeout(ctx.recovery_timeout);
-    let mut results = join_all((0..8).map(|index| client.delete(format!("{{gate}}{index}")))).await;
-    let gated = results.remove(4);
-    for result in results {
-        result.context("a write beside the gated one has failed")?;
-    }
-    match gated {
-        Ok(_) => Ok(false),
-        Err(error) if error.to_string().contains("needs cluster version") => Ok(true),
-        Err(error) => Err(error.into()),
-    }
 }
 
 async fn regroup(ctx: &RunContext) -> Result<()> {

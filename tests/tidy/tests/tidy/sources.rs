@@ -82,18 +82,3 @@ fn violations_are_reported() {
     assert_eq!(violations(&"/".repeat(COMMENT_COLUMNS_MAX + 1)).len(), 1);
     assert_eq!(violations(&"\n".repeat(FILE_LINES_MAX + 1)).len(), 1);
 }
-
-/// Only `make test-upgrade` applies the patch, and it runs rarely.
-#[test]
-fn patch_of_the_next_release_still_applies() {
-    let patch = read(&root().join("tests/compat/next-release.patch"));
-    let files: Vec<_> = patch.split("\n--- a/").skip(1).collect();
-    assert!(!files.is_empty());
-    for file in files {
-        let path = file.lines().next().expect("a path");
-        for hunk in file.split("\n@@").skip(1) {
-            let old: Vec<_> = hunk.lines().skip(1).filter_map(|line| line.strip_prefix([' ', '-'])).collect();
-            assert!(read(&root().join(path)).contains(&old.join("\n")), "{path} no longer has {old:#?}");
-        }
-    }
-}
