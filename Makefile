@@ -18,6 +18,7 @@ CARGO_FLAGS ?=
 FLAGS ?=
 IMAGE ?= flotilla
 KUBE_CONTEXT ?=
+TAG ?=
 
 # Most end-to-end tests wait rather than compute, so there are more test threads than CPUs.
 TEST_THREADS ?= $(shell echo $$((3 * $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN) + 1)))
@@ -40,9 +41,9 @@ else
 RUN_TESTS = cargo nextest run $(WORKSPACE) --tests --test-threads $(TEST_THREADS) --
 endif
 
-.PHONY: help up down build lab dist test-dist image test-docker test-kubernetes test-crates \
+.PHONY: help up down build lab dist test-dist release image test-docker test-kubernetes test-crates \
 	test test-full test-interop test-root test-all test-long test-large \
-	test-endurance test-operations test-upgrade record-release \
+	test-endurance test-steady test-operations test-upgrade record-release \
 	deps check fmt-check clippy docs deny workflows audit fuzz sim mutants soak chaos bench clean bootstrap dist-tools
 
 help: ## list the targets
@@ -75,6 +76,9 @@ dist-tools:
 test-dist: ## check those files with lintian, and run them under systemd in a Debian tree, as root
 	@lintian --fail-on error,warning $(TARGET)/dist/flotilla_*.deb
 	@scripts/test-package.sh $(TARGET)/dist
+
+release: ## add the image, the chart and the wheel to those files, in target/dist/release; needs Docker
+	@scripts/release.sh $(TARGET)/dist $(TAG)
 
 image: build ## package the binary as the container image IMAGE (flotilla); FLAGS go to `docker build`
 	@scripts/image.sh $(FLOTILLA) $(IMAGE) $(FLAGS)
@@ -120,10 +124,13 @@ test-large: bootstrap ## dump 2 GB under load to an S3 server and restore it (lo
 test-endurance: lab ## run an hour of chaos with all faults and all APIs, as root; run `make deps` first
 	@scripts/test-endurance.sh $(FLOTILLA)-lab $(FLAGS)
 
-test-operations: build ## load 10 GB or FLAGS=MEGABYTES, add and replace a node, back up and restore (long)
-	@scripts/test-operations.sh $(FLOTILLA) $(FLAGS)
+test-steady: lab ## look for leaks during two hours, or FLAGS=MINUTES, of steady load without restarts
+	@$$(scripts/tool.sh python) scripts/test-steady.py $(FLOTILLA) $(FLOTILLA)-lab $(FLAGS)
 
-test-upgrade: bootstrap ## upgrade under faults to a patched build, with and without its gate (long)
+test-operations: lab ## load 10 GB or FLAGS=MEGABYTES, change nodes, back up and restore, as root (long)
+	@scripts/test-operations.sh $(FLOTILLA) $(FLOTILLA)-lab $(FLAGS)
+
+test-upgrade: lab ## build the previous release, and upgrade from it under load and faults, as root (long)
 	@scripts/test-upgrade.sh $(TARGET) $(FLAGS)
 
 # The recordings are named after the tests' threads, so there must be more than one.
