@@ -20,7 +20,7 @@ use flotilla_proto::ctrl_v1::{
     PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest, QueryResponse, Register, RegisterRequest,
     Registry, RemoveNodeRequest, ReportLoadsRequest, ReportLoadsResponse, ReportRequest, ResetClockRequest,
     TransferLeaderRequest, TransferLocalLeaderRequest, TransferLocalLeaderResponse, UnlockRequest,
-    WatchConfigRequest, WatchConfigResponse, WatchTopologyRequest,
+    WatchConfigRequest, WatchConfigResponse, WatchTopologyRequest, WatchTopologyResponse,
 };
 use flotilla_proto::relay::PADDING_METADATA;
 use flotilla_raft_store::{Group, ProposeError, ReadError};
@@ -63,24 +63,6 @@ impl ControllerHandler {
         self.context.replicas.controller().filter(Group::is_leader)
     }
 
-    /// Runs an admission check if this node leads the controller, and returns the refusal, if any. The check
-    /// uses node liveness, which the state machine does not know.
-    fn check_admission<W>(
-        &self,
-        request_id: u64,
-        command: Option<&W>,
-        check: admission::AdmissionCheck<W>,
-    ) -> Option<Response<AdminResponse>> {
-        let (group, command) = self.leader_replica().zip(command)?;
-        // A repeated request must get its cached response, even if a node has failed since.
-        if group.machine().has_cached_response(request_id) {
-            return None;
-        }
-        let response = check(&self.scheduler.liveness, &group, command)?;
-        // A leader that is cut off gets no heartbeats, so it would take running nodes for dead.
-        Some(if group.has_quorum() { admin_response(response) } else { self.redirect() })
-    }
-
     /// Confirms that this node leads the controller, and returns a registry with every committed change.
     /// Afterwards the liveness table holds nothing from an earlier term.
     async fn confirmed_registry(&self) -> Option<Arc<Registry>> {
@@ -96,6 +78,7 @@ impl ControllerHandler {
         Response::new(AdminResponse { leader: Some(self.leader_hint()), response: None })
     }
 
+    /// Proposes a command, unless this node leads the controller and [`admission::check`] refuses it.
     async fn propose_admin(
         &self,
         request_id: u64,
@@ -105,6 +88,14 @@ impl ControllerHandler {
         let Some(group) = self.context.replicas.controller() else { return redirect() };
         let kind = kind
             .ok_or_else(|| Status::invalid_argument("the request has no body: fill in the message field"))?;
+        // A repeated request must get its cached response, even if a node has failed since.
+        if group.is_leader()
+            && !group.machine().has_cached_response(request_id)
+            && let Some(refusal) = admission::check(&self.scheduler.liveness, &group.machine(), &kind)
+        {
+            // A leader that is cut off gets no heartbeats, so it would take running nodes for dead.
+            return if group.has_quorum() { Ok(admin_response(refusal)) } else { redirect() };
+        }
         audit::detail(format_args!("{}", AuditDetail(&kind)));
         let now_ms = group.command_timestamp().await;
         match group.propose(Command { request_id, now_ms, kind: Some(kind) }).await {
@@ -239,11 +230,6 @@ async fn read_replica(
 impl ShardCtrlerService for ControllerHandler {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) =
-            self.check_admission(request.request_id, request.join.as_ref(), admission::check_join)
-        {
-            return Ok(refusal);
-        }
         self.propose_admin(request.request_id, request.join.map(Kind::Join)).await
     }
 
@@ -265,21 +251,11 @@ impl ShardCtrlerService for ControllerHandler {
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) =
-            self.check_admission(request.request_id, request.leave.as_ref(), admission::check_leave)
-        {
-            return Ok(refusal);
-        }
         self.propose_admin(request.request_id, request.leave.map(Kind::Leave)).await
     }
 
     async fn r#move(&self, request: Request<MoveRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) =
-            self.check_admission(request.request_id, request.r#move.as_ref(), admission::check_move)
-        {
-            return Ok(refusal);
-        }
         self.propose_admin(request.request_id, request.r#move.map(Kind::Move)).await
     }
 
@@ -299,11 +275,6 @@ impl ShardCtrlerService for ControllerHandler {
 
     async fn move_many(&self, request: Request<MoveManyRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) =
-            self.check_admission(request.request_id, request.moves.as_ref(), admission::check_move_many)
-        {
-            return Ok(refusal);
-        }
         self.propose_admin(request.request_id, request.moves.map(Kind::MoveMany)).await
     }
 
@@ -383,7 +354,7 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         request: Request<PlanRebalanceRequest>,
     ) -> Result<Response<PlanRebalanceResponse>, Status> {
-        let Some(group) = self.context.replicas.controller().filter(Group::is_leader) else {
+        let Some(group) = self.leader_replica() else {
             let leader = Some(self.leader_hint());
             return Ok(Response::new(PlanRebalanceResponse { leader, ..PlanRebalanceResponse::default() }));
         };
@@ -453,13 +424,6 @@ impl ShardCtrlerService for ControllerHandler {
         request: Request<ChangeReplicasRequest>,
     ) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) = self.check_admission(
-            request.request_id,
-            request.change.as_ref(),
-            admission::check_change_replicas,
-        ) {
-            return Ok(refusal);
-        }
         self.propose_admin(request.request_id, request.change.map(Kind::ChangeReplicas)).await
     }
 
@@ -472,11 +436,6 @@ impl ShardCtrlerService for ControllerHandler {
 
     async fn drain(&self, request: Request<DrainRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) =
-            self.check_admission(request.request_id, request.drain.as_ref(), admission::check_drain)
-        {
-            return Ok(refusal);
-        }
         self.propose_admin(request.request_id, request.drain.map(Kind::Drain)).await
     }
 
@@ -575,9 +534,7 @@ impl ShardCtrlerService for ControllerHandler {
         let updates = if deltas { RegistryUpdates::Deltas } else { RegistryUpdates::Full };
         Ok(Response::new(Box::pin(self.topology_stream(position, updates)?.map_ok(move |mut update| {
             update.registry.iter_mut().filter(|_| !caller.is_admin()).for_each(redact::registry);
-            let config = update.config;
-            let registry = update.registry;
-            let registry_delta = update.registry_delta;
+            let WatchTopologyResponse { config, registry, registry_delta, .. } = update;
             WatchConfigResponse { config, registry, registry_delta }
         }))))
     }

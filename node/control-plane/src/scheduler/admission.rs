@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 
 use flotilla_node_data::replica::group_client::GroupClient;
 use flotilla_proto::ctrl_v1::{
-    CancelMove, ChangeReplicas, Code, Drain, GroupRecord, GroupState, Join, Leave, Move, MoveMany, NewGroup,
-    Registry, Response,
+    CancelMove, ChangeReplicas, Code, Drain, GroupRecord, GroupState, Join, Leave, Move, NewGroup, Registry,
+    Response,
 };
 use flotilla_raft_store::Group;
+use flotilla_shardctrler::api::command::Kind;
 use flotilla_shardctrler::api::{ChangeCause, ConfigLookup, Query, QueryResult};
 use flotilla_shardctrler::{ShardCtrler, placement, redundancy};
 use flotilla_types::limits::{GROUPS_MAX, REPLICAS_MAX};
@@ -50,22 +51,34 @@ fn refused(machine: &ShardCtrler, message: String) -> Response {
     Response { code: Code::Refused.into(), message, config, revision, ..Response::default() }
 }
 
-/// A check of one kind of command against node liveness. It returns the refusal, if any.
+/// Checks a command against the liveness of the nodes, and returns the refusal, if any.
 ///
 /// A check passes commands that the state machine will refuse anyway, so that the client gets the more
 /// specific error. It also passes commands that have already taken effect, because they may be retries.
-pub type AdmissionCheck<W> = fn(&Liveness, &Group<ShardCtrler>, &W) -> Option<Response>;
+pub fn check(liveness: &Liveness, machine: &ShardCtrler, command: &Kind) -> Option<Response> {
+    let reason = match command {
+        Kind::Join(join) => check_join(liveness, machine, join),
+        Kind::Leave(leave) => check_leave(liveness, machine, leave),
+        Kind::Move(one) => check_moves(liveness, machine, std::slice::from_ref(one)),
+        Kind::MoveMany(many) if many.base == machine.latest_config().num => {
+            check_moves(liveness, machine, &many.moves)
+        }
+        Kind::ChangeReplicas(change) => check_change_replicas(liveness, machine, change),
+        Kind::Drain(drain) => check_drain(liveness, machine, drain),
+        _ => None,
+    };
+    reason.map(|message| refused(machine, message))
+}
 
 /// Refuses a `Join` if a new group would have no quorum, or if the rebalance that follows would give shards
 /// to an existing group without one.
 ///
 /// If the nodes of such a new group never came back, the group could neither change its members nor leave.
-pub fn check_join(liveness: &Liveness, controller: &Group<ShardCtrler>, join: &Join) -> Option<Response> {
+fn check_join(liveness: &Liveness, machine: &ShardCtrler, join: &Join) -> Option<String> {
     // The state machine refuses such a request before it does any work for it.
     if join.groups.len() > GROUPS_MAX || join.groups.iter().any(|group| group.nodes.len() > REPLICAS_MAX) {
         return None;
     }
-    let machine = controller.machine();
     let registry = machine.registry();
     let is_new = |group: &&NewGroup| {
         let existing = registry.group(group.gid);
@@ -76,50 +89,29 @@ pub fn check_join(liveness: &Liveness, controller: &Group<ShardCtrler>, join: &J
     if let Some((gid, (_, reason))) =
         new.find_map(|group| Some((group.gid, quorum_blocker(liveness, group.gid, &group.nodes)?)))
     {
-        let message = format!(
+        return Some(format!(
             "nodes: group {gid} would have no quorum: {reason}; bring that node back, or choose other nodes"
-        );
-        return Some(refused(&machine, message));
+        ));
     }
     if join.groups.is_empty() || !join.groups.iter().all(|group| is_new(&group)) {
         return None;
     }
     let all = machine.live_groups().map(|group| group.gid).chain(join.groups.iter().map(|group| group.gid));
-    let (gid, reason) = target_without_quorum(liveness, &machine, &machine.rebalanced(&all.collect()))?;
-    let message = format!(
+    let (gid, reason) = target_without_quorum(liveness, machine, &machine.rebalanced(&all.collect()))?;
+    Some(format!(
         "groups: group {gid} would also receive shards but has no quorum: {reason}; bring that node back, or \
          make the group leave first"
-    );
-    Some(refused(&machine, message))
+    ))
 }
 
-/// Refuses a `Move` to a group without a quorum.
-pub fn check_move(liveness: &Liveness, controller: &Group<ShardCtrler>, command: &Move) -> Option<Response> {
-    check_move_targets(liveness, &controller.machine(), std::slice::from_ref(command))
-}
-
-/// Refuses a `MoveMany` if any target group has no quorum.
-pub fn check_move_many(
-    liveness: &Liveness,
-    controller: &Group<ShardCtrler>,
-    command: &MoveMany,
-) -> Option<Response> {
-    let machine = controller.machine();
-    if command.base != machine.latest_config().num {
-        return None;
-    }
-    check_move_targets(liveness, &machine, &command.moves)
-}
-
-fn check_move_targets(liveness: &Liveness, machine: &ShardCtrler, moves: &[Move]) -> Option<Response> {
+/// Refuses a `Move` or a `MoveMany` if a target group has no quorum.
+fn check_moves(liveness: &Liveness, machine: &ShardCtrler, moves: &[Move]) -> Option<String> {
     let mut owners = machine.latest_config().shards.clone();
     for shard_move in moves {
         *owners.get_mut(shard_move.shard as usize)? = shard_move.gid;
     }
     let (gid, reason) = target_without_quorum(liveness, machine, &owners)?;
-    let message =
-        format!("gid: group {gid} has no quorum: {reason}; bring that node back, or choose another group");
-    Some(refused(machine, message))
+    Some(format!("gid: group {gid} has no quorum: {reason}; bring that node back, or choose another group"))
 }
 
 /// Refuses a `CancelMove` if the target group already serves the shard.
@@ -162,23 +154,17 @@ pub async fn check_cancel_move(
 }
 
 /// Refuses a `Leave` if shards would move to a group without a quorum.
-pub fn check_leave(
-    liveness: &Liveness,
-    controller: &Group<ShardCtrler>,
-    command: &Leave,
-) -> Option<Response> {
-    let machine = controller.machine();
+fn check_leave(liveness: &Liveness, machine: &ShardCtrler, command: &Leave) -> Option<String> {
     let mut remaining: BTreeSet<u64> = machine.live_groups().map(|group| group.gid).collect();
     if !command.gids.iter().all(|gid| remaining.remove(gid)) {
         return None;
     }
     let owners = machine.rebalanced(&remaining);
-    let (gid, reason) = target_without_quorum(liveness, &machine, &owners)?;
-    let message = format!(
+    let (gid, reason) = target_without_quorum(liveness, machine, &owners)?;
+    Some(format!(
         "gids: group {gid} would receive shards but has no quorum: {reason}; bring that node back, or make \
          that group leave too"
-    );
-    Some(refused(&machine, message))
+    ))
 }
 
 /// Returns a group without a quorum that would gain a shard under the assignment `owners`, with the reason.
@@ -216,40 +202,35 @@ fn no_quorum_reason(liveness: &Liveness, registry: &Registry, group: &GroupRecor
 ///
 /// The check is advisory. If an unsafe change is committed anyway, the group's leader delays it until it is
 /// safe.
-pub fn check_change_replicas(
+fn check_change_replicas(
     liveness: &Liveness,
-    controller: &Group<ShardCtrler>,
+    machine: &ShardCtrler,
     change: &ChangeReplicas,
-) -> Option<Response> {
-    let machine = controller.machine();
+) -> Option<String> {
     let registry = machine.registry();
     let group = registry.group(change.gid)?;
-    let gid = change.gid;
-    let add = change.add;
-    let remove = change.remove;
+    let ChangeReplicas { gid, add, remove, .. } = *change;
     if add != 0 && registry.node(add).is_some() && !group.has_replica_on(add) && liveness.is_down(add) {
-        let message = format!(
+        return Some(format!(
             "add: {}; bring that node back, or choose another node",
             describe_down_node(liveness, add)
-        );
-        return Some(refused(&machine, message));
+        ));
     }
     let is_rollback = group.removing_replicas().iter().any(|replica| replica.node == add);
     if !group.has_replica_on(add) && !is_rollback && liveness.is_disk_low(add) {
-        let message = format!(
+        return Some(format!(
             "add: the disk of node {add} is low on space (see flotilla status); free some, or choose another \
              node"
-        );
-        return Some(refused(&machine, message));
+        ));
     }
     // Skip this check while a replica change is in progress, so that the replica change can still be rolled
     // back.
     if group.change.is_none()
         && let Some(reason) = no_quorum_reason(liveness, registry, group)
     {
-        let message =
-            format!("gid: group {gid} has no quorum to change its members: {reason}; bring that node back");
-        return Some(refused(&machine, message));
+        return Some(format!(
+            "gid: group {gid} has no quorum to change its members: {reason}; bring that node back"
+        ));
     }
     if add != 0 || !group.has_replica_on(remove) || group.replicas.len() == 1 {
         return None;
@@ -257,21 +238,15 @@ pub fn check_change_replicas(
     let remaining: Vec<u64> =
         group.replicas.iter().map(|replica| replica.node).filter(|node| *node != remove).collect();
     let (first, reason) = quorum_blocker(liveness, gid, &remaining)?;
-    let message = format!(
+    Some(format!(
         "remove: without node {remove} group {gid} would have no quorum: {reason}; bring that node back, or \
          remove its replica instead: flotilla ctl remove-replica {gid} {first} --force"
-    );
-    Some(refused(&machine, message))
+    ))
 }
 
 /// Refuses a `Drain` if, for one of the node's replicas, every node that could take it is down. Without
 /// `force`, also refuses if the nodes that would keep a group spread over the zones cannot take replicas.
-pub fn check_drain(
-    liveness: &Liveness,
-    controller: &Group<ShardCtrler>,
-    command: &Drain,
-) -> Option<Response> {
-    let machine = controller.machine();
+fn check_drain(liveness: &Liveness, machine: &ShardCtrler, command: &Drain) -> Option<String> {
     let registry = machine.registry();
     let node = command.node;
     if command.undo || registry.node(node)?.drained {
@@ -284,7 +259,7 @@ pub fn check_drain(
     if !command.force
         && let Some(loss) = redundancy::drain_loss(registry, node, can_host)
     {
-        return Some(refused(&machine, loss));
+        return Some(loss);
     }
     let active_groups = registry.groups.iter().filter(|group| group.state() != GroupState::TornDown);
     let (gid, candidate) = active_groups.filter(|group| group.has_replica_on(node)).find_map(|group| {
@@ -293,11 +268,10 @@ pub fn check_drain(
         candidates.first().filter(|_| all_down).map(|candidate| (group.gid, *candidate))
     })?;
     let note = if gid == 0 { " (the controller)" } else { "" };
-    let message = format!(
+    Some(format!(
         "node: no live node can take the replica of group {gid}{note} on node {node}: {}; bring that node \
          back or start a new one and retry, or first lower the setting replicas (if it is 0, remove the \
          replica), which reduces fault tolerance",
         describe_down_node(liveness, candidate)
-    );
-    Some(refused(&machine, message))
+    ))
 }
