@@ -3,7 +3,6 @@
 use std::fmt;
 
 use flotilla_node_data::NodeContext;
-use flotilla_node_data::replica::HostedReplica;
 use flotilla_proto::kv_v1::{
     GetStatusResponse, GroupStatus, MemberStatus, MoveProgress, ReplicaStatus, ShardPhase,
 };
@@ -17,13 +16,11 @@ pub fn encode(page: &mut Page<'_>, context: &NodeContext, report: &GetStatusResp
     page.counters(
         "flotilla_replica_leader_changes_total",
         "Leader changes that the replica has seen.",
-        context.replicas.all().into_iter().map(|(id, hosted)| {
-            let changes = match hosted {
-                HostedReplica::Controller(group) => group.watch().borrow().leader_changes,
-                HostedReplica::Shards(group) => group.watch().borrow().leader_changes,
-            };
-            (label("gid", id.gid.get()), changes)
-        }),
+        context
+            .replicas
+            .all()
+            .into_iter()
+            .map(|(id, it)| (label("gid", id.gid.get()), it.watch().borrow().leader_changes)),
     )?;
     encode_followers(page, report)?;
     encode_shards(page, report)?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_node_data::NodeContext;
-use flotilla_node_data::replica::HostedReplica;
+use flotilla_raft_store::Group;
 use tokio::time::sleep_until;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -15,10 +15,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Polls while this node leads a shard group. Runs until the node stops.
 pub async fn run(context: Arc<NodeContext>) {
     let NodeContext { topology, replicas, controller, store, .. } = &*context;
-    let is_led = |hosted: &HostedReplica| matches!(hosted, HostedReplica::Shards(group) if group.is_leader());
     loop {
         sleep_until(store.aligned_deadline(POLL_INTERVAL)).await;
-        if !replicas.all().iter().any(|(_, hosted)| is_led(hosted)) {
+        if !replicas.shard_groups().iter().any(Group::is_leader) {
             continue;
         }
         let mut known = topology.current().config.number();

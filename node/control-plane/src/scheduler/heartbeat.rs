@@ -7,7 +7,7 @@ use std::time::Duration;
 use flotilla_node_data::NodeContext;
 use flotilla_node_data::replica::HostedReplica;
 use flotilla_proto::ctrl_v1::{NodeHeartbeat, NodeUsage, node_heartbeat};
-use flotilla_raft_store::{DiskPressure, Group, ReplicaId, StallCause, TRANSIENT_PRESSURE, blocking};
+use flotilla_raft_store::{DiskPressure, Group, StallCause, TRANSIENT_PRESSURE, blocking};
 use flotilla_types::{NodeId, StateMachine, cluster_version};
 use parking_lot::Mutex;
 use tokio::time::{sleep_until, timeout_at};
@@ -118,9 +118,9 @@ impl HeartbeatSender {
 
     fn message(&self) -> NodeHeartbeat {
         let replicas = &self.context.replicas;
-        let groups = replicas.all().into_iter().map(|(id, hosted)| match hosted {
-            HostedReplica::Controller(group) => group_heartbeat(id, &group),
-            HostedReplica::Shards(group) => group_heartbeat(id, &group),
+        let groups = replicas.all().into_iter().map(|(_, hosted)| match hosted {
+            HostedReplica::Controller(group) => group_heartbeat(&group),
+            HostedReplica::Shards(group) => group_heartbeat(&group),
         });
         let space = self.context.store.space();
         let replica_bytes = self.disk.lock().replica_bytes();
@@ -172,8 +172,8 @@ fn measure_replicas(context: &NodeContext) -> BTreeMap<u64, u64> {
     }
     // A database's size includes its memtables, which only the log holds on the disk.
     let mut weights = sizes.clone();
-    for (id, hosted) in context.replicas.all() {
-        if let (HostedReplica::Shards(group), Some(weight)) = (hosted, weights.get_mut(&id.gid.get())) {
+    for group in context.replicas.shard_groups() {
+        if let Some(weight) = weights.get_mut(&group.id().gid.get()) {
             *weight = group.status().data_bytes.max(*weight);
         }
     }
@@ -184,7 +184,8 @@ fn measure_replicas(context: &NodeContext) -> BTreeMap<u64, u64> {
     sizes
 }
 
-fn group_heartbeat<M: StateMachine>(id: ReplicaId, group: &Group<M>) -> node_heartbeat::Group {
+fn group_heartbeat<M: StateMachine>(group: &Group<M>) -> node_heartbeat::Group {
+    let id = group.id();
     let follower = node_heartbeat::Group {
         gid: id.gid.get(),
         incarnation: id.incarnation.get(),

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{GroupLoadReport, ReportLoadsRequest, ShardLoad};
 use flotilla_proto::kv_v1::ShardStatus;
-use flotilla_raft_store::{Group, ReplicaId};
+use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{ShardId, cluster_version};
@@ -27,7 +27,6 @@ use tokio::time::{Instant, sleep_until};
 use self::counters::{Counters, READ_COST, Totals};
 pub use self::cpu::CpuUsage;
 use crate::NodeContext;
-use crate::replica::HostedReplica;
 
 /// How often the counters are folded into the moving averages.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -132,18 +131,18 @@ impl LoadTracker {
 /// Samples the counters and reports all groups that this node leads in one request. Runs until it stops.
 pub async fn report_loads(context: Arc<NodeContext>) {
     let NodeContext { loads, cpu, controller, store, .. } = &*context;
+    let led_groups = || context.replicas.shard_groups().into_iter().filter(Group::is_leader);
     let mut last_sample = Instant::now();
     for tick in 1u32.. {
         sleep_until(store.aligned_deadline(SAMPLE_INTERVAL)).await;
         cpu.sample();
         let mut led = BTreeSet::new();
-        led_groups(&context).for_each(|(_, group)| led.extend(group.machine().served_shards()));
+        led_groups().for_each(|group| led.extend(group.machine().served_shards()));
         // The scheduler plans nothing while a shard has no rate, so a first one is reported at once.
         let has_first_rate = loads.sample(last_sample.elapsed(), &led);
         last_sample = Instant::now();
         if has_first_rate || tick % SAMPLES_PER_REPORT == 0 {
-            let groups: Vec<_> =
-                led_groups(&context).filter_map(|(id, group)| build_report(&context, id, &group)).collect();
+            let groups: Vec<_> = led_groups().filter_map(|group| build_report(&context, &group)).collect();
             if !groups.is_empty() {
                 // A lost report is not retried, because the next one replaces it.
                 drop(controller.report_loads(&ReportLoadsRequest { groups }).await);
@@ -152,15 +151,8 @@ pub async fn report_loads(context: Arc<NodeContext>) {
     }
 }
 
-fn led_groups(context: &NodeContext) -> impl Iterator<Item = (ReplicaId, Group<ShardKv>)> {
-    context.replicas.all().into_iter().filter_map(|(id, hosted)| match hosted {
-        HostedReplica::Shards(group) if group.is_leader() => Some((id, group)),
-        _ => None,
-    })
-}
-
 /// Builds a group's load report. A shard without a measured rate is omitted until the next report.
-fn build_report(context: &NodeContext, id: ReplicaId, group: &Group<ShardKv>) -> Option<GroupLoadReport> {
+fn build_report(context: &NodeContext, group: &Group<ShardKv>) -> Option<GroupLoadReport> {
     let Ok(QueryResult::Status(status)) = group.read_local(Query::Status) else { return None };
     // A controller of the first release refuses a report with a cost.
     let has_cost = context.topology.current().config.cluster_version >= cluster_version::SECOND;
@@ -171,6 +163,7 @@ fn build_report(context: &NodeContext, id: ReplicaId, group: &Group<ShardKv>) ->
         Some(ShardLoad { shard, bytes, milli_ops: (rate.ops * 1000.0) as u64, milli_cost })
     };
     let shards = status.shards.iter().filter_map(load).collect();
+    let id = group.id();
     Some(GroupLoadReport { gid: id.gid.get(), incarnation: id.incarnation.get(), shards })
 }
 

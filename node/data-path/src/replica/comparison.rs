@@ -74,7 +74,7 @@ impl Comparison {
             let mut earlier = std::mem::take(&mut passes);
             for (id, hosted) in self.context.replicas.all() {
                 let Some((member, node)) = next_voter(&hosted, id.member) else { continue };
-                let applied = raft_state(&hosted).applied;
+                let applied = hosted.watch().borrow().applied;
                 let mut pass = match earlier.remove(&id) {
                     Some(pass)
                         if pass.member == member && (pass.next.is_some() || pass.began_at == applied) =>
@@ -131,7 +131,7 @@ impl Comparison {
     ) -> Option<(GetDigestResponse, GetDigestResponse)> {
         let address = self.context.topology.current().peer_address(pass.node)?.to_owned();
         for _ in 0..ATTEMPTS_MAX {
-            let RaftState { term, applied, .. } = raft_state(hosted);
+            let RaftState { term, applied, .. } = *hosted.watch().borrow();
             let index = applied?.saturating_add(pass.lead);
             let slice = DigestSlice { member: id.member.get(), term, index, start: start.clone() };
             let other_slice = DigestSlice { member: pass.member.get(), ..slice.clone() };
@@ -154,13 +154,6 @@ impl Comparison {
             };
         }
         None
-    }
-}
-
-fn raft_state(hosted: &HostedReplica) -> RaftState {
-    match hosted {
-        HostedReplica::Controller(group) => group.watch().borrow().clone(),
-        HostedReplica::Shards(group) => group.watch().borrow().clone(),
     }
 }
 
@@ -190,7 +183,8 @@ impl Replicas {
     ) -> Result<GetDigestResponse, Status> {
         let DigestSlice { member, term, index, start } = slice;
         let found = self.running.read().get(&gid).map(|running| (running.replica, running.hosted.clone()));
-        let found = found.filter(|(id, hosted)| id.member.get() == member && raft_state(hosted).term == term);
+        let found =
+            found.filter(|(id, hosted)| id.member.get() == member && hosted.watch().borrow().term == term);
         let failed = |error: StoreError| Status::unavailable(error.to_string());
         Ok(match found {
             Some((_, HostedReplica::Controller(group))) => {

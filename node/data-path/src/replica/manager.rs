@@ -132,7 +132,7 @@ impl ReplicaManager {
             self.context.store.space().release_ballast_for_recovery();
         }
         for (replica, hosted) in self.context.replicas.all() {
-            if hosted.has_stopped() && !hosted.is_corrupt() && !hosted.needs_upgrade() {
+            if hosted.has_stopped() && !hosted.is_beyond_reopening() {
                 self.reopen(replica).await;
             } else if let (HostedReplica::Shards(group), Some(forced)) =
                 (&hosted, self.forced_membership(replica))
@@ -149,13 +149,12 @@ impl ReplicaManager {
             BTreeSet::new()
         });
         for record in &cached.registry.groups {
-            let is_torn_down = record.state() == GroupState::TornDown;
             if cached.is_registered(node, disk) {
                 for replica in obsolete_replicas(&on_disk, record, cached.registry.next_member) {
                     self.remove(replica).await;
                 }
             }
-            if is_torn_down {
+            if record.state() == GroupState::TornDown {
                 continue;
             }
             for replica in filter_local(record.removing_replicas(), record, node, disk) {
@@ -163,7 +162,7 @@ impl ReplicaManager {
                     self.open(replica).await;
                 }
             }
-            for replica in local_replicas(record, node, disk) {
+            for replica in filter_local(&record.replicas, record, node, disk) {
                 if !self.is_destroyed(replica) {
                     self.ensure_running(replica, record, cached).await;
                 }
@@ -270,8 +269,7 @@ impl ReplicaManager {
         let hosted = if replica.gid == GroupId::CONTROLLER {
             let options = flotilla_shardctrler::Options { cluster_versions, ..Default::default() };
             let group = self.open_group::<ShardCtrler>(replica, options, None).await?;
-            let running =
-                self.start_tasks(replica, &group, Arc::new(NoopExecutor), HostedReplica::Controller);
+            let running = self.start_tasks(&group, Arc::new(NoopExecutor), HostedReplica::Controller);
             running.tasks.spawn((self.controller_task)(group));
             running
         } else {
@@ -302,7 +300,6 @@ impl ReplicaManager {
             };
             let group = self.open_group::<ShardKv>(replica, options, self.forced_membership(replica)).await?;
             self.start_tasks(
-                replica,
                 &group,
                 Arc::new(ShardKvExecutor::new(group.clone(), self.commands.clone())),
                 HostedReplica::Shards,
@@ -349,24 +346,18 @@ impl ReplicaManager {
 
     fn start_tasks<M: StateMachine>(
         &self,
-        replica: ReplicaId,
         group: &Group<M>,
         executor: Arc<dyn ActionExecutor<M>>,
         wrap: fn(Group<M>) -> HostedReplica,
     ) -> RunningReplica {
+        let replica = group.id();
         let tasks = self.context.direct.spawner.child();
         let recheck = self.context.replicas.recheck.subscribe();
         let span = info_span!("group", gid = replica.gid.get());
         let reconcile_actions =
             reconcile(group.clone(), executor, recheck.clone(), self.context.direct.clone());
         tasks.spawn(reconcile_actions.instrument(span.clone()));
-        let reconcile_members = membership::reconcile(
-            group.clone(),
-            self.context.topology.clone(),
-            self.context.controller.clone(),
-            recheck,
-            self.context.direct.failpoints.clone(),
-        );
+        let reconcile_members = membership::reconcile(self.context.clone(), group.clone(), recheck);
         tasks.spawn(reconcile_members.instrument(span));
         let replicas = self.context.replicas.clone();
         let watched = group.clone();
@@ -486,11 +477,6 @@ impl ActionExecutor<ShardCtrler> for NoopExecutor {
     }
 }
 
-/// Returns the group's replicas that the registry places on this node and disk.
-fn local_replicas(record: &GroupRecord, node: NodeId, disk: DiskId) -> Vec<ReplicaId> {
-    filter_local(&record.replicas, record, node, disk)
-}
-
 /// Returns the ids of those `replicas` that are on this node and disk.
 fn filter_local(replicas: &[Replica], record: &GroupRecord, node: NodeId, disk: DiskId) -> Vec<ReplicaId> {
     let local = replicas.iter().filter(|replica| replica.node == node.get() && replica.disk == disk.get());
@@ -507,12 +493,8 @@ fn is_initial_member(replica: ReplicaId, record: &GroupRecord) -> bool {
     record.initial_members.iter().any(|initial_member| initial_member.member == replica.member.get())
 }
 
-/// Returns the Raft members that the registry lists for a group, omitting nodes without a known address.
-pub fn desired_members(record: &GroupRecord, cached: &TopologySnapshot) -> BTreeMap<MemberId, Peer> {
-    to_members(&record.replicas, cached)
-}
-
-fn to_members(replicas: &[Replica], cached: &TopologySnapshot) -> BTreeMap<MemberId, Peer> {
+/// Returns `replicas` as Raft members, omitting nodes without a known address.
+pub(super) fn to_members(replicas: &[Replica], cached: &TopologySnapshot) -> BTreeMap<MemberId, Peer> {
     let peer = |node: u64| {
         let address = cached.peer_address(NodeId(node))?.to_owned();
         Some(Peer { node: NodeId(node), address })

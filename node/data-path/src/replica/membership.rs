@@ -5,9 +5,10 @@
 //! has finished.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::failpoints::{Failpoints, failpoint};
+use flotilla_env::failpoints::failpoint;
 use flotilla_proto::ctrl_v1::{Code, FinishReplicaChange, GroupRecord, Report};
 use flotilla_raft_store::{Group, Members, MembershipError, Peer, Role};
 use flotilla_types::{GroupId, MemberId, StateMachine};
@@ -15,7 +16,8 @@ use tokio::sync::watch;
 use tokio::time::sleep_until;
 use tracing::{debug, info, warn};
 
-use super::manager::desired_members;
+use super::manager::to_members;
+use crate::NodeContext;
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 
@@ -28,19 +30,19 @@ const PROMOTION_LAG_MAX: u64 = 1000;
 ///
 /// `recheck` is the node's [safety net](super::recheck).
 pub async fn reconcile<M: StateMachine>(
+    context: Arc<NodeContext>,
     group: Group<M>,
-    topology: Topology,
-    controller: ControllerClient,
     mut recheck: watch::Receiver<()>,
-    faults: Failpoints,
 ) {
+    let NodeContext { topology, controller, .. } = &*context;
+    let faults = &context.env.failpoints;
     let mut topology_rx = topology.watch();
     let mut role = group.watch_role();
     loop {
         let is_leader = role.borrow_and_update().role == Role::Leader;
         topology_rx.mark_unchanged();
         recheck.mark_unchanged();
-        let must_poll = is_leader && reconcile_once(&group, &topology, &controller).await;
+        let must_poll = is_leader && reconcile_once(&group, topology, controller).await;
         loop {
             if is_leader && faults.fires(failpoint::FORCED_LEADER_TRANSFER) {
                 log_member_error(&group, group.transfer_leader_to_best().await.map(drop));
@@ -80,7 +82,7 @@ async fn reconcile_once<M: StateMachine>(
     if must_report {
         report_initialised(record, id.member, controller).await;
     }
-    let desired = desired_members(record, &cached);
+    let desired = to_members(&record.replicas, &cached);
     let all_addresses_known = desired.len() == record.replicas.len();
     let members = group.members();
     let is_settled = record.change.is_none()

@@ -34,7 +34,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use flotilla_env::Spawner;
 use flotilla_proto::kv_v1::DigestMismatch;
-use flotilla_raft_store::{Group, LeaderInfo, RaftServer, ReplicaId, Role, StoreError};
+use flotilla_raft_store::{Group, LeaderInfo, RaftServer, RaftState, ReplicaId, Role, StoreError};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::GroupId;
@@ -102,6 +102,15 @@ impl Replicas {
         }
     }
 
+    /// Returns the open replicas of shard groups, ordered by gid.
+    pub fn shard_groups(&self) -> Vec<Group<ShardKv>> {
+        let shard_group = |running: &RunningReplica| match &running.hosted {
+            HostedReplica::Controller(_) => None,
+            HostedReplica::Shards(group) => Some(group.clone()),
+        };
+        self.running.read().values().filter_map(shard_group).collect()
+    }
+
     /// Returns all open replicas, ordered by gid.
     pub fn all(&self) -> Vec<(ReplicaId, HostedReplica)> {
         self.running.read().values().map(|running| (running.replica, running.hosted.clone())).collect()
@@ -161,13 +170,17 @@ pub enum HostedReplica {
 }
 
 impl HostedReplica {
+    /// See [`Group::watch`].
+    pub fn watch(&self) -> watch::Receiver<RaftState> {
+        match self {
+            Self::Controller(group) => group.watch(),
+            Self::Shards(group) => group.watch(),
+        }
+    }
+
     /// Returns whether the replica has stopped, for any reason.
     pub fn has_stopped(&self) -> bool {
-        let role = match self {
-            Self::Controller(group) => group.watch().borrow().role,
-            Self::Shards(group) => group.watch().borrow().role,
-        };
-        role == Role::Stopped
+        self.watch().borrow().role == Role::Stopped
     }
 
     /// Returns the group's leader, if this replica knows a live one.
@@ -178,19 +191,12 @@ impl HostedReplica {
         }
     }
 
-    /// Returns whether the replica stopped at a command from newer software. Reopening it would not help.
-    pub fn needs_upgrade(&self) -> bool {
+    /// Returns whether the replica stopped at corrupt data or at a command from newer software. Reopening it
+    /// would not help.
+    fn is_beyond_reopening(&self) -> bool {
         match self {
-            Self::Controller(group) => group.needs_upgrade(),
-            Self::Shards(group) => group.needs_upgrade(),
-        }
-    }
-
-    /// Returns whether the replica stopped because its data is corrupt. Reopening it would not help.
-    pub fn is_corrupt(&self) -> bool {
-        match self {
-            Self::Controller(group) => group.is_corrupt(),
-            Self::Shards(group) => group.is_corrupt(),
+            Self::Controller(group) => group.is_corrupt() || group.needs_upgrade(),
+            Self::Shards(group) => group.is_corrupt() || group.needs_upgrade(),
         }
     }
 }

@@ -42,20 +42,17 @@ impl NodeContext {
     /// Like [`Self::full_status`], without the memory and disk usage, which need system calls.
     pub fn status(&self, gid: Option<u64>) -> GetStatusResponse {
         let cached = self.topology.current();
+        let tls = self.env.tls.as_ref();
         let mut errors = self.replicas.errors();
-        let all = self
-            .replicas
-            .all_with_open_seq()
-            .into_iter()
-            .filter(|(id, ..)| gid.is_none_or(|gid| id.gid.get() == gid));
+        let is_wanted = |other: GroupId| gid.is_none_or(|gid| other.get() == gid);
+        let all = self.replicas.all_with_open_seq().into_iter().filter(|(id, ..)| is_wanted(id.gid));
         let mut statuses: Vec<ReplicaStatus> = all
             .map(|(id, hosted, open_seq)| {
                 let error = errors.remove(&id.gid);
                 ReplicaStatus { open_id: open_seq, ..self.replica_status(id, &hosted, error) }
             })
             .collect();
-        let unopened =
-            errors.into_iter().filter(|(failed_gid, _)| gid.is_none_or(|gid| failed_gid.get() == gid));
+        let unopened = errors.into_iter().filter(|(gid, _)| is_wanted(*gid));
         statuses.extend(unopened.map(|(gid, error)| stopped_status(gid, error)));
         GetStatusResponse {
             cluster: self.identity.cluster.to_string(),
@@ -67,12 +64,8 @@ impl NodeContext {
             clock_ms: self.store.clock_ms(),
             replicas: statuses,
             disk_status: Some(self.disk.status()),
-            ca_expires_ms: self.env.tls.as_ref().and_then(flotilla_env::tls::Tls::ca_not_after_ms),
-            certificate_expires_ms: self
-                .env
-                .tls
-                .as_ref()
-                .and_then(|tls| Some(tls.certificate()?.not_after_ms)),
+            ca_expires_ms: tls.and_then(flotilla_env::tls::Tls::ca_not_after_ms),
+            certificate_expires_ms: tls.and_then(|tls| Some(tls.certificate()?.not_after_ms)),
             config: cached.config.num,
             broken_links_ms: self.links.broken_ms(),
             revision: cached.registry.revision,
@@ -85,12 +78,9 @@ impl NodeContext {
     /// Returns the groups that this node leads and in which it has recently heard from a quorum. The Raft
     /// role alone is not enough, because a partitioned leader keeps it.
     pub fn list_leaders(&self) -> ListLeadersResponse {
-        let is_leader = |id: ReplicaId, hosted: &HostedReplica| {
-            hosted.leader().is_some_and(|(member, _)| member == id.member)
-        };
-        let led =
-            self.replicas.all_with_open_seq().into_iter().filter(|(id, hosted, _)| is_leader(*id, hosted));
-        ListLeadersResponse { gids: led.map(|(id, ..)| id.gid.get()).collect() }
+        let mut led = self.replicas.all();
+        led.retain(|(id, hosted)| hosted.leader().is_some_and(|(member, _)| member == id.member));
+        ListLeadersResponse { gids: led.iter().map(|(id, _)| id.gid.get()).collect() }
     }
 
     /// Returns a digest of the local replica's rows and the applied index at which it was computed. `found`
@@ -125,10 +115,10 @@ impl NodeContext {
         error: Option<ReplicaError>,
     ) -> ReplicaStatus {
         let mut status = match hosted {
-            HostedReplica::Controller(group) if group.is_read_blocked() => raft_status(group, id),
-            HostedReplica::Shards(group) if group.is_read_blocked() => raft_status(group, id),
+            HostedReplica::Controller(group) if group.is_read_blocked() => raft_status(group),
+            HostedReplica::Shards(group) if group.is_read_blocked() => raft_status(group),
             HostedReplica::Controller(group) => {
-                ReplicaStatus { controller_time_ms: group.machine().time_ms(), ..raft_status(group, id) }
+                ReplicaStatus { controller_time_ms: group.machine().time_ms(), ..raft_status(group) }
             }
             HostedReplica::Shards(group) => {
                 let shards = group.read_local(Query::Status);
@@ -137,7 +127,7 @@ impl NodeContext {
                     _ => None,
                 };
                 let moves = move_progress(self, id, group.is_leader(), group_status.as_ref());
-                ReplicaStatus { group: group_status, moves, ..raft_status(group, id) }
+                ReplicaStatus { group: group_status, moves, ..raft_status(group) }
             }
         };
         let mismatch = self.replicas.mismatch(id);
@@ -197,14 +187,13 @@ fn move_progress(
     moves
 }
 
-fn raft_status<M: StateMachine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatus {
+fn raft_status<M: StateMachine>(group: &Group<M>) -> ReplicaStatus {
+    let id = group.id();
     let raft = group.status();
     let quorum_missing_for = group.quorum_missing_for();
-    let contacts = group.contacts();
-    let lags = group.lag();
+    let contacts = &group.contacts();
+    let lags = &group.lag();
     let stall = group.stall();
-    let contacts = &contacts;
-    let lags = &lags;
     let to_ms = |time: Option<Duration>| time.map_or(0, |it| it.as_millis().try_into().unwrap_or(u64::MAX));
     let member = |voter: bool| {
         move |(member, peer): (&flotilla_types::MemberId, &flotilla_raft_store::Peer)| MemberStatus {

@@ -4,7 +4,6 @@ use flotilla_proto::kv_v1::ShareUsage;
 use flotilla_types::shares::{ResourceKind, Usage};
 
 use crate::NodeContext;
-use crate::replica::HostedReplica;
 
 impl NodeContext {
     /// Returns, for each resource, the user who is closest to its share, unless that user is disabled. Its
@@ -15,10 +14,8 @@ impl NodeContext {
         }
         let now_ms = self.store.clock_ms();
         let mut usages = self.quota.largest_usages();
-        for (_, hosted, _) in self.replicas.all_with_open_seq() {
-            if let HostedReplica::Shards(group) = hosted {
-                usages.extend(group.machine().largest_usages(now_ms));
-            }
+        for group in self.replicas.shard_groups() {
+            usages.extend(group.machine().largest_usages(now_ms));
         }
         usages.sort_by_key(|(resource, usage)| (*resource, usage.share.saturating_sub(usage.held)));
         let describe = |(resource, Usage { account, held, share }): (ResourceKind, Usage)| {

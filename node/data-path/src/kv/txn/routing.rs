@@ -27,7 +27,6 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{StepResult, refused_step};
 use crate::kv::command_handler::{CommandHandler, RoutedCommand};
-use crate::replica::HostedReplica;
 
 /// How long a node may take to answer, beyond the time for which the step may wait for locks.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -425,17 +424,12 @@ impl CommandHandler {
         let gids = topology.registry.groups.iter().map(|group| GroupId(group.gid));
         let gids: Vec<GroupId> = gids.filter(|gid| *gid != GroupId::CONTROLLER).collect();
         let any_group = self.pick(&gids).unwrap_or(failed);
-        let mut local = Vec::new();
-        for (replica, hosted) in self.context.replicas.all() {
-            if let HostedReplica::Shards(group) = hosted {
-                local.push((replica.gid, group.machine()));
-            }
-        }
+        let local = self.context.replicas.shard_groups();
         group_by(shards, |shard| match owner(&topology.config, shard) {
             gid if gid != failed => gid,
             _ => {
-                let source = local.iter().find(|(_, machine)| machine.phase(shard) == ShardPhase::BePulling);
-                source.map_or(any_group, |(gid, _)| *gid)
+                let source = local.iter().find(|group| group.machine().phase(shard) == ShardPhase::BePulling);
+                source.map_or(any_group, |group| group.id().gid)
             }
         })
     }

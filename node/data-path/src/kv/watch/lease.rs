@@ -17,7 +17,6 @@ use super::WatchedGroup;
 use crate::NodeContext;
 use crate::code_probe;
 use crate::kv::reply::commit;
-use crate::replica::HostedReplica;
 
 /// How often a node looks for feeds whose lease is over.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -62,8 +61,7 @@ pub async fn end_lapsed_feeds(context: Arc<NodeContext>) {
     let NodeContext { replicas, store, env, .. } = &*context;
     loop {
         sleep_until(store.aligned_deadline(CHECK_INTERVAL)).await;
-        for (_, hosted) in replicas.all() {
-            let HostedReplica::Shards(group) = hosted else { continue };
+        for group in replicas.shard_groups() {
             let oversized = oversized_feeds(&group);
             let watched = (!oversized.is_empty()).then(|| context.watches.group(group.id().gid));
             // Until the feeds have ended, no poll may renew them.
