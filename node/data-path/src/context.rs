@@ -116,7 +116,6 @@ impl NodeContext {
         let links = Links::new(identity.node, &topology, &direct);
         let env = Environment { network: links.network(), ..direct.clone() };
 
-        let loads = LoadTracker::default();
         let move_limits = MoveLimits {
             moves_max: settings.moves_max,
             bytes_per_second: settings.move_bytes_per_second,
@@ -129,12 +128,13 @@ impl NodeContext {
             jobs: JobCache::default(),
             controller: ControllerClient::new(env.clone(), topology.clone(), &options.controllers, cluster),
             peers: GroupClient::new(env.clone(), topology.clone(), cluster),
-            moves: ShardMoves::new(topology.clone(), loads.clone(), move_limits),
+            moves: ShardMoves::new(topology.clone(), move_limits),
+            loads: LoadTracker::default(),
             cpu: CpuUsage::default(),
             expiry: ExpiryPacer::default(),
             transactions: Transactions::new(env.clone(), cluster),
             lock_waiters: LockWaiters::default(),
-            watches: Watches::new(&env.memory, env.failpoints.clone()),
+            watches: Watches::default(),
             request_metrics: Arc::default(),
             setup: watch::Sender::default(),
             fatal: watch::Sender::default(),
@@ -148,7 +148,6 @@ impl NodeContext {
             topology,
             access,
             quota,
-            loads,
         }))
     }
 

@@ -15,6 +15,7 @@ use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{GroupId, PerformanceHints};
 use futures::future::BoxFuture;
 
+use super::command_handler::CommandHandler;
 use super::reply::{read_refusal, wrong_leader};
 
 /// The retry delay suggested to a client whose replies do not fit into memory.
@@ -24,11 +25,11 @@ const TXN_REPLY_BYTES: usize = 16 * 1024;
 
 /// Runs a read against the applied state of `group`.
 pub(super) async fn read_local(
-    quota: &ClientQuota,
-    spawner: &Spawner,
+    handler: &CommandHandler,
     group: &Group<ShardKv>,
     query: Query,
 ) -> Result<QueryResult, Reply> {
+    let quota = &handler.quota;
     let mut reply_bytes = 0;
     let needs_scan = matches!(query, Query::Changes(_)) && !group.machine().is_point_read(&query);
     if reads_by_key(&query)
@@ -46,6 +47,7 @@ pub(super) async fn read_local(
     let gid = group.id().gid;
     let quota = quota.clone();
     let group = group.clone();
+    let spawner = &handler.context.env.spawner;
     let task_spawner = spawner.clone();
     let task =
         spawner.run(async move { read_with_permit(&quota, &task_spawner, &group, query, reply_bytes).await });

@@ -161,9 +161,7 @@ pub(super) async fn read(
             handler.hooks.faults.hit(code_probe::READ_INDEX_REQUESTED);
             group.read_barrier().await.map_err(|error| read_refusal(gid, error))?;
         }
-        let result =
-            super::quota::read_local(&handler.quota, &handler.context.env.spawner, group, query(now_ms))
-                .await?;
+        let result = super::quota::read_local(handler, group, query(now_ms)).await?;
         match result {
             QueryResult::NeedsTick(shards) => Box::pin(due.tick(group, shards, now_ms)).await?,
             QueryResult::Held { key, holder } => {

@@ -396,17 +396,10 @@ impl CommandHandler {
     pub(super) async fn reserve(&self, mut request: ReserveRequest) -> Result<ReserveResponse, Reply> {
         let gid = GroupId(request.gid);
         let holder = request.contender.holder.ok_or_else(|| invalid(gid, "the reservation has no holder"))?;
+        let reservations = self.context.transactions.reservations();
         if request.keys.is_empty() {
-            self.context.transactions.reservations().release(holder);
-            let backoff_ms = self
-                .context
-                .transactions
-                .reservations()
-                .table
-                .lock()
-                .quotas
-                .get_mut()
-                .backoff_ms(request.contender.account);
+            reservations.release(holder);
+            let backoff_ms = reservations.table.lock().quotas.get_mut().backoff_ms(request.contender.account);
             return Ok(ReserveResponse { backoff_ms, ..ReserveResponse::default() });
         }
         let group = self.group(gid)?;
@@ -420,9 +413,7 @@ impl CommandHandler {
             return Ok(ReserveResponse { omitted_shards, ..ReserveResponse::default() });
         }
         if request.advance_to_ms != 0
-            && Box::pin(self.context.transactions.reservations().advance_holds(&group, holder, &request))
-                .await
-                == Keys::Kept
+            && Box::pin(reservations.advance_holds(&group, holder, &request)).await == Keys::Kept
         {
             return Ok(ReserveResponse { omitted_shards, ..ReserveResponse::default() });
         }
@@ -431,37 +422,27 @@ impl CommandHandler {
             Box::pin(self.track_prefixes(&group, &request)).await;
             request.keys.clone_from(&request.prefixes);
         }
-        let new_keys = self
-            .context
-            .transactions
-            .reservations()
-            .acquire(&self.context.env.memory, holder, &request)
-            .await?;
+        let new_keys = reservations.acquire(&self.context.env.memory, holder, &request).await?;
         let pauses_clock = scope == Scope::Keys
             && (request.pauses_clock || self.hooks.faults.fires(failpoint::NEEDLESS_HOLD));
         if pauses_clock {
-            self.context.transactions.reservations().pause(&group, holder).await;
+            reservations.pause(&group, holder).await;
         }
         if !new_keys.is_empty() || pauses_clock {
             // The holder would read before these writes are applied, and then fail to commit.
             let now = Instant::now();
-            let _ = timeout_at(
-                now + QUEUED_WAIT_MAX,
-                self.context.transactions.locks().wait_for_tickets(&new_keys, scope),
-            )
-            .await;
+            let queued = self.context.transactions.locks().wait_for_tickets(&new_keys, scope);
+            let _ = timeout_at(now + QUEUED_WAIT_MAX, queued).await;
             let _ = timeout_at(now + IN_FLIGHT_WAIT_MAX, group.wait_for_proposals()).await;
         }
         let held_at_ms = match pauses_clock {
-            true => {
-                Box::pin(self.context.transactions.reservations().hold_expiry(&group, holder, &request)).await
-            }
+            true => Box::pin(reservations.hold_expiry(&group, holder, &request)).await,
             false => 0,
         };
         if self.hooks.faults.fires(failpoint::LOST_RESERVATION) {
-            self.context.transactions.reservations().release(holder);
+            reservations.release(holder);
         }
-        let latest_ms = self.context.transactions.reservations().table.lock().latest_ms;
+        let latest_ms = reservations.table.lock().latest_ms;
         Ok(ReserveResponse { refusal: None, omitted_shards, latest_ms, backoff_ms: 0, held_at_ms })
     }
 
@@ -515,11 +496,8 @@ impl CommandHandler {
 
     /// Returns whether a write must wait for a reservation on this node.
     pub(super) fn is_reserved(&self, routed: &RoutedCommand) -> bool {
-        self.context
-            .transactions
-            .reservations()
-            .op_blocker(&Waiter::of_command(routed), routed.gid(), &routed.op)
-            .is_some()
+        let reservations = self.context.transactions.reservations();
+        reservations.op_blocker(&Waiter::of_command(routed), routed.gid(), &routed.op).is_some()
             && routed.group.is_leader()
     }
 
@@ -529,11 +507,8 @@ impl CommandHandler {
         let permit = memory.ok_or_else(key_reserved)?;
         let ticket =
             Box::new(self.context.transactions.locks().enter_deferred(written_keys(&routed.op), permit));
-        self.context
-            .transactions
-            .reservations()
-            .wait_to_write(&Waiter::of_command(routed), routed.gid(), &routed.op)
-            .await?;
+        let reservations = self.context.transactions.reservations();
+        reservations.wait_to_write(&Waiter::of_command(routed), routed.gid(), &routed.op).await?;
         Ok(ticket)
     }
 }
@@ -698,14 +673,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn prefix_delays_only_the_writes_of_its_keys() {
         let fixture = Fixture::new();
-        let request = ReserveRequest {
-            contender: contender(Some(holder(1)), USER),
-            keys: vec!["a:".into()],
-            prefixes: vec!["a:".into()],
-            lease_ms: 1000,
-            ..ReserveRequest::default()
-        };
-        fixture.reservations.acquire(&fixture.memory, holder(1), &request).await.expect("a grant");
+        let prefix = ReserveRequest { prefixes: vec!["a:".into()], ..request(holder(1), USER, "a:", 1000) };
+        fixture.send(holder(1), prefix).await;
         fixture.acquire(holder(2), USER, "b:", 0).await;
         sleep(Duration::from_millis(10)).await;
         let times = tokio::join!(

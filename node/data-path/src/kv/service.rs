@@ -28,10 +28,7 @@ use super::command_handler::CommandHandler;
 use super::lock_queue::hide_key_locked;
 use super::reply::complete_for_client;
 use crate::NodeContext;
-use crate::shard_move::MoveSource;
-
-/// The maximum number of client commands in flight on one `CommandStream`.
-const STREAM_IN_FLIGHT_MAX: usize = 4096;
+use crate::shard_move::source;
 
 /// The number of rows in a scan page if the request sets no limit.
 const PAGE_ROWS_DEFAULT: usize = 1000;
@@ -42,19 +39,21 @@ const CHUNKS_MAX: u32 = 1024;
 pub struct KvHandler {
     context: Arc<NodeContext>,
     commands: CommandHandler,
-    /// Serves the requests of groups that pull a shard from this node.
-    move_source: MoveSource,
 }
 
 impl KvHandler {
     /// Creates the service, which passes clients' commands to `commands`.
     pub fn new(commands: CommandHandler) -> Self {
-        let context = commands.context.clone();
-        Self { move_source: MoveSource { context: context.clone() }, context, commands }
+        Self { context: commands.context.clone(), commands }
     }
 }
 
 impl CommandHandler {
+    /// See [`complete_for_client`].
+    fn complete(&self, reply: &mut Reply) {
+        complete_for_client(reply, &self.context.topology, &self.context.replicas);
+    }
+
     /// Serves a unary RPC with one command.
     pub(super) async fn serve_command(
         &self,
@@ -62,7 +61,7 @@ impl CommandHandler {
     ) -> Result<Response<CommandResponse>, Status> {
         let _in_flight = self.context.replicas.in_flight_calls().token();
         let mut reply = self.for_request(&request)?.command(request.into_inner()).await;
-        complete_for_client(&mut reply, &self.context.topology, &self.context.replicas);
+        self.complete(&mut reply);
         Ok(Response::new(CommandResponse { reply: Some(reply) }))
     }
 }
@@ -81,13 +80,7 @@ impl ShardKvService for KvHandler {
         &self,
         request: Request<Streaming<CommandStreamRequest>>,
     ) -> Result<Response<Self::CommandStreamStream>, Status> {
-        let responses = super::stream::serve(
-            self.commands.for_request(&request)?,
-            &self.context.replicas,
-            &self.context.env.spawner,
-            request.into_inner(),
-            STREAM_IN_FLIGHT_MAX,
-        );
+        let responses = super::stream::serve(self.commands.for_request(&request)?, request.into_inner());
         let topology = self.context.topology.clone();
         let replicas = self.context.replicas.clone();
         let responses = responses.map_ok(move |mut response| {
@@ -102,10 +95,7 @@ impl ShardKvService for KvHandler {
         let _in_flight = self.context.replicas.in_flight_calls().token();
         let handler = self.commands.for_request(&request)?;
         let mut response = serve_scan(&handler, request.get_ref()).await;
-        response
-            .refusal
-            .iter_mut()
-            .for_each(|reply| complete_for_client(reply, &self.context.topology, &self.context.replicas));
+        response.refusal.iter_mut().for_each(|reply| self.commands.complete(reply));
         Ok(Response::new(response))
     }
 
@@ -131,7 +121,7 @@ impl ShardKvService for KvHandler {
         let handler = self.commands.for_request(&request)?;
         let result = Box::pin(handler.poll_lock(request.into_inner())).await;
         Ok(Response::new(result.unwrap_or_else(|mut reply| {
-            complete_for_client(&mut reply, &self.context.topology, &self.context.replicas);
+            handler.complete(&mut reply);
             PollLockResponse { reply, is_turn: false }
         })))
     }
@@ -140,7 +130,7 @@ impl ShardKvService for KvHandler {
         let _in_flight = self.context.replicas.in_flight_calls().token();
         let result = self.context.watches.poll_key(&self.commands, request.into_inner()).await;
         Ok(Response::new(result.unwrap_or_else(|mut refusal| {
-            complete_for_client(&mut refusal, &self.context.topology, &self.context.replicas);
+            self.commands.complete(&mut refusal);
             PollKeyResponse { refusal: Some(refusal), ..PollKeyResponse::default() }
         })))
     }
@@ -148,7 +138,7 @@ impl ShardKvService for KvHandler {
     async fn reserve(&self, request: Request<ReserveRequest>) -> Result<Response<ReserveResponse>, Status> {
         let result = self.commands.reserve(request.into_inner()).await.map_err(hide_key_locked);
         Ok(Response::new(result.unwrap_or_else(|mut refusal| {
-            complete_for_client(&mut refusal, &self.context.topology, &self.context.replicas);
+            self.commands.complete(&mut refusal);
             ReserveResponse { refusal: Some(refusal), ..ReserveResponse::default() }
         })))
     }
@@ -163,15 +153,15 @@ impl ShardKvService for KvHandler {
         let chunks = request.chunks_max.clamp(1, CHUNKS_MAX) as usize;
         // Each chunk carries the cursor of the next one. The stream ends after the final chunk or a refusal.
         let group = self.context.replicas.shard_group(GroupId(request.gid));
-        let start = (self.move_source.clone(), group, Some(request));
-        let responses = stream::unfold(start, |(source, group, request)| async move {
+        let start = (self.context.clone(), group, Some(request));
+        let responses = stream::unfold(start, |(context, group, request)| async move {
             let mut request = request?;
-            let response = source.get_shards_data(group.clone(), &request).await;
+            let response = source::get_shards_data(&context, group.clone(), &request).await;
             let next = next_cursor(&response).map(|cursor| {
                 request.cursor = Some(cursor);
                 request
             });
-            Some((Ok(response), (source, group, next)))
+            Some((Ok(response), (context, group, next)))
         });
         Ok(Response::new(Box::pin(responses.take(chunks))))
     }
@@ -180,8 +170,7 @@ impl ShardKvService for KvHandler {
         &self,
         request: Request<DeleteShardsDataRequest>,
     ) -> Result<Response<DeleteShardsDataResponse>, Status> {
-        let group = self.context.replicas.shard_group(GroupId(request.get_ref().gid));
-        Ok(Response::new(self.move_source.delete_shards_data(group, request.get_ref()).await))
+        Ok(Response::new(source::delete_shards_data(&self.context, request.get_ref()).await))
     }
 
     async fn get_status(
@@ -212,10 +201,7 @@ impl ShardKvService for KvHandler {
             Ok(group) => crate::clock::reset_shard(&group, request.into_inner()).await,
             Err(refusal) => ResetClockResponse { refusal: Some(refusal), ahead_ms: 0 },
         };
-        response
-            .refusal
-            .iter_mut()
-            .for_each(|reply| complete_for_client(reply, &self.context.topology, &self.context.replicas));
+        response.refusal.iter_mut().for_each(|reply| self.commands.complete(reply));
         Ok(Response::new(response))
     }
 

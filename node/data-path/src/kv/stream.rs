@@ -6,7 +6,6 @@
 use std::collections::VecDeque;
 use std::pin::pin;
 
-use flotilla_env::Spawner;
 use flotilla_proto::kv_v1::{
     CommandStreamRequest, CommandStreamResponse, Reply, ScanRequest, TaggedCommand, TaggedReply,
 };
@@ -17,19 +16,19 @@ use futures::future::Either;
 use futures::stream::{FuturesUnordered, Stream, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use super::command_handler::{CommandHandler, RoutedCommand};
 use super::reply::invalid;
 use super::service::serve_scan;
 use super::write::{BatchOutcome, into_batches};
-use crate::replica::Replicas;
 
 /// The maximum number of response messages queued for the connection. While the queue is full no requests are
 /// read, which applies backpressure to the client. It is short because each message may hold a value of the
 /// maximum size.
 const RESPONSE_QUEUE_MAX: usize = 4;
+/// The maximum number of commands in flight on one stream.
+const IN_FLIGHT_MAX: usize = 4096;
 /// The approximate limit on the total reply size of one stream's in-flight commands. A thousand concurrent
 /// reads of the largest value would exhaust the node's memory, so fewer commands run at once when replies are
 /// large.
@@ -48,20 +47,14 @@ pub(super) const EMPTY_OR_UNKNOWN: &str =
 /// Serves one stream until the client ends it.
 pub fn serve(
     commands: CommandHandler,
-    replicas: &Replicas,
-    spawner: &Spawner,
     requests: Streaming<CommandStreamRequest>,
-    in_flight_max: usize,
 ) -> impl Stream<Item = Result<CommandStreamResponse, Status>> + Send + use<> {
     let (sender, receiver) = mpsc::channel(RESPONSE_QUEUE_MAX);
-    let stop = replicas.shutdown_token().clone();
-    spawner.spawn(replicas.in_flight_calls().track_future(run(
-        commands,
-        requests,
-        in_flight_max,
-        sender,
-        stop,
-    )));
+    let context = commands.context.clone();
+    context
+        .env
+        .spawner
+        .spawn(context.replicas.in_flight_calls().track_future(run(commands, requests, sender)));
     tokio_stream::wrappers::ReceiverStream::new(receiver)
 }
 
@@ -77,18 +70,16 @@ enum Finished {
 async fn run(
     commands: CommandHandler,
     mut requests: Streaming<CommandStreamRequest>,
-    in_flight_max: usize,
     responses: ResponseSender,
-    stop: CancellationToken,
 ) {
     let mut pending = VecDeque::new();
     // The single commands and batches in flight, and the number of commands in them.
     let mut in_flight = FuturesUnordered::new();
     let mut running = 0;
     let one = |routed| Either::Left(execute_one(&commands, routed));
-    let mut window = FlowWindow { reply_bytes: INITIAL_REPLY_BYTES, in_flight_max };
+    let mut window = FlowWindow { reply_bytes: INITIAL_REPLY_BYTES };
     let mut open = true;
-    let mut stopped = pin!(stop.cancelled());
+    let mut stopped = pin!(commands.context.replicas.shutdown_token().cancelled());
     while open || running > 0 {
         tokio::select! {
             message = requests.message(), if open && pending.is_empty() && running < window.capacity()
@@ -152,12 +143,11 @@ async fn send(responses: &ResponseSender, replies: Vec<TaggedReply>) -> bool {
 struct FlowWindow {
     /// A decaying maximum of the reply size: each smaller reply lowers it by up to a quarter.
     reply_bytes: usize,
-    in_flight_max: usize,
 }
 
 impl FlowWindow {
     fn capacity(&self) -> usize {
-        (IN_FLIGHT_BYTES / self.reply_bytes).clamp(1, self.in_flight_max)
+        (IN_FLIGHT_BYTES / self.reply_bytes).clamp(1, IN_FLIGHT_MAX)
     }
 
     fn observe_reply(&mut self, bytes: usize) {
@@ -260,7 +250,7 @@ mod tests {
 
     #[test]
     fn window_shrinks_for_large_replies_and_grows_for_small_ones() {
-        let mut window = FlowWindow { reply_bytes: INITIAL_REPLY_BYTES, in_flight_max: 4096 };
+        let mut window = FlowWindow { reply_bytes: INITIAL_REPLY_BYTES };
         assert_eq!(window.capacity(), 8);
         (0..40).for_each(|_| window.observe_reply(60));
         assert_eq!(window.capacity(), 4096);

@@ -35,19 +35,11 @@ const SERVING_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A response that may redirect the caller to another replica.
 pub trait PeerResponse {
+    /// Whether another replica might succeed after `NotReady`. It does not if only the leader serves the call.
+    const IS_NOT_READY_RETRIED: bool = true;
+
     /// Returns the response's code, leader hint and error message.
     fn status_parts(&self) -> (Code, Option<&Hint>, &str);
-
-    /// Returns whether another replica might succeed, because this one is lagging or is not the leader.
-    fn should_try_other_replica(&self) -> bool {
-        matches!(self.status_parts().0, Code::WrongLeader | Code::NotReady)
-    }
-
-    /// Returns the leader's node if the response is a redirect that names one.
-    fn leader_node(&self) -> Option<NodeId> {
-        let (code, hint, _) = self.status_parts();
-        hint.filter(|hint| code == Code::WrongLeader && hint.node != 0).map(|hint| NodeId(hint.node))
-    }
 }
 
 impl PeerResponse for GetShardsDataResponse {
@@ -63,37 +55,29 @@ impl PeerResponse for DeleteShardsDataResponse {
 }
 
 impl PeerResponse for flotilla_proto::freeze_v1::FreezeResponse {
+    const IS_NOT_READY_RETRIED: bool = false;
+
     fn status_parts(&self) -> (Code, Option<&Hint>, &str) {
         (self.code(), self.hint.as_ref(), &self.message)
-    }
-
-    // Followers can only redirect to the leader, so any other refusal, even `NotReady`, ends this attempt.
-    fn should_try_other_replica(&self) -> bool {
-        self.code() == Code::WrongLeader
     }
 }
 
 impl PeerResponse for flotilla_proto::freeze_v1::CutResponse {
+    const IS_NOT_READY_RETRIED: bool = false;
+
     fn status_parts(&self) -> (Code, Option<&Hint>, &str) {
         match &self.refusal {
             Some(refusal) => (refusal.code(), refusal.hint.as_ref(), &refusal.message),
             None => (Code::Ok, None, ""),
         }
     }
-
-    fn should_try_other_replica(&self) -> bool {
-        self.status_parts().0 == Code::WrongLeader
-    }
 }
 
 impl PeerResponse for flotilla_proto::restore_v1::StepResponse {
+    const IS_NOT_READY_RETRIED: bool = false;
+
     fn status_parts(&self) -> (Code, Option<&Hint>, &str) {
         (self.code(), self.hint.as_ref(), &self.message)
-    }
-
-    // Followers can only redirect to the leader, so any other refusal, even `NotReady`, ends this attempt.
-    fn should_try_other_replica(&self) -> bool {
-        self.code() == Code::WrongLeader
     }
 }
 
@@ -187,9 +171,8 @@ impl GroupClient {
         self.timeouts.lock().get(&gid).is_some_and(|streak| streak.unresponsive_until > Instant::now())
     }
 
-    // Returns the per-attempt timeout of every `call` to `gid`, not only of chunk pulls. It doubles with each
-    // consecutive call that timed out, up to 16-fold, because a replica with slow links to its followers
-    // might never commit a large batch within the initial timeout.
+    // Returns the timeout of one attempt. It doubles with each call in a row that timed out, because
+    // a replica with slow links to its followers might never commit a large batch within the initial timeout.
     fn attempt_timeout(&self, gid: GroupId) -> Duration {
         let count = self.timeouts.lock().get(&gid).map_or(0, |streak| streak.count);
         ATTEMPT_TIMEOUT.saturating_mul(1 << count.min(4))
@@ -290,17 +273,16 @@ impl GroupClient {
         let peer =
             self.connect(address).map_err(|failure| failed_attempt(AttemptErrorKind::Other, &failure.0))?;
         match progress::timeout(limit, || self.last_progress(address), call(peer)).await {
-            Some(Ok(response)) if !response.should_try_other_replica() => Ok(response),
             Some(Ok(response)) => {
-                let (code, _, message) = response.status_parts();
-                let kind = if code == Code::WrongLeader {
-                    AttemptErrorKind::Redirect
-                } else {
-                    AttemptErrorKind::Other
+                let (code, hint, message) = response.status_parts();
+                let (kind, hint) = match code {
+                    Code::WrongLeader => (AttemptErrorKind::Redirect, hint.filter(|hint| hint.node != 0)),
+                    Code::NotReady if T::IS_NOT_READY_RETRIED => (AttemptErrorKind::Other, None),
+                    _ => return Ok(response),
                 };
                 let message = format!("group {gid} at {address} is not ready: {message}");
                 let cached = self.topology.current();
-                let hint = response.leader_node().and_then(|node| cached.peer_address(node));
+                let hint = hint.and_then(|hint| cached.peer_address(NodeId(hint.node)));
                 Err(FailedAttempt { error: (kind, message), hint: hint.map(str::to_owned) })
             }
             Some(Err(status)) => Err(failed_attempt(AttemptErrorKind::Other, status.message())),

@@ -98,9 +98,9 @@ pub trait ActionExecutor<M: StateMachine>: Send + Sync + 'static {
     /// Called on leaders and followers soon after the actions have changed. It must be cheap.
     fn on_polled(&self) {}
 
-    /// Called when an attempt has failed, for status reporting. `failures` counts the consecutive failures.
-    fn on_failed(&self, action: &M::Action, failures: u32, failure: &ActionError) {
-        let _ = (action, failures, failure);
+    /// Called when an attempt has failed, for status reporting.
+    fn on_failed(&self, action: &M::Action, failure: &ActionError) {
+        let _ = (action, failure);
     }
 }
 
@@ -239,7 +239,7 @@ impl<M: StateMachine> Reconciler<M> {
             %failure,
             "action failed; retrying with backoff"
         );
-        self.executor.on_failed(&action, failures, &failure);
+        self.executor.on_failed(&action, &failure);
         let retry_at = Instant::now() + BACKOFF.delay_after(failures, &*self.env.random);
         self.delayed.push(DelayedAction { action, failures, retry_at });
     }

@@ -27,7 +27,6 @@ use crate::replica::reconciler::{ActionError, ActionExecutor};
 pub struct ShardKvExecutor(Arc<Inner>);
 
 struct Inner {
-    replica: ReplicaId,
     group: Group<ShardKv>,
     context: Arc<NodeContext>,
     target: MoveTarget,
@@ -39,11 +38,10 @@ struct Inner {
 impl ShardKvExecutor {
     /// Creates the executor for the replica `group`.
     pub fn new(group: Group<ShardKv>, commands: CommandHandler) -> Self {
-        let replica = group.id();
         let context = commands.context.clone();
         let target = MoveTarget::new(group.clone(), context.clone());
         let was_frozen = AtomicBool::new(group.machine().is_frozen());
-        Self(Arc::new(Inner { replica, group, context, target, commands, was_frozen }))
+        Self(Arc::new(Inner { group, context, target, commands, was_frozen }))
     }
 }
 
@@ -129,8 +127,8 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
 
     // Followers track the state too, so that a new leader logs the end of a freeze that it did not begin.
     fn on_polled(&self) {
-        let Inner { group, replica, was_frozen, .. } = &*self.0;
-        let gid = replica.gid.get();
+        let Inner { group, was_frozen, .. } = &*self.0;
+        let gid = group.id().gid.get();
         let machine = group.machine();
         let is_frozen = machine.is_frozen();
         if was_frozen.swap(is_frozen, Ordering::Relaxed) == is_frozen || !group.is_leader() {
@@ -151,7 +149,7 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
         }
     }
 
-    fn on_failed(&self, action: &Action, _failures: u32, failure: &ActionError) {
+    fn on_failed(&self, action: &Action, failure: &ActionError) {
         match *action {
             Action::Pull { shard, config, .. } => self.0.target.chunk_failed(shard, config, failure),
             Action::DeleteAtSource { shard, config, from } => {
@@ -176,7 +174,7 @@ impl Inner {
     // The timer of a lease also ends if the freeze has been renewed or thawed meanwhile.
     fn log_freeze_expiry(&self, freeze: u64, renewals: u64) {
         if let Some(proof) = self.group.machine().active_freeze(freeze).filter(|it| it.renewals == renewals) {
-            let gid = self.replica.gid.get();
+            let gid = self.group.id().gid.get();
             let migration = proof.migration;
             warn!(
                 event = "freeze_expired",
@@ -189,10 +187,10 @@ impl Inner {
     // Until then the group applies no config and so serves nothing: a member that starts with an empty
     // disk could still initialise the group again, which would lose any data in it.
     fn is_recorded_as_initialised(&self, registry: &Registry) -> bool {
+        let id = self.group.id();
         registry.groups.iter().any(|record| {
-            let same =
-                (record.gid, record.incarnation) == (self.replica.gid.get(), self.replica.incarnation.get());
-            same && record.initialised && !record.is_superseded_member(self.replica.member.get())
+            let same = (record.gid, record.incarnation) == (id.gid.get(), id.incarnation.get());
+            same && record.initialised && !record.is_superseded_member(id.member.get())
         })
     }
 
@@ -227,7 +225,7 @@ impl Inner {
         {
             return Err(ActionError("a recovery is pausing all shard moves".to_owned()));
         }
-        if !is_config_for(self.replica, config.num, registry) {
+        if !is_config_for(self.group.id(), config.num, registry) {
             return Err(ActionError(format!(
                 "config {} is for another incarnation of this group",
                 config.num
@@ -262,12 +260,13 @@ impl Inner {
     }
 
     async fn report(&self, settled: ConfigNum) -> Result<Outcome, ActionError> {
+        let id = self.group.id();
         let report = Report {
-            gid: self.replica.gid.get(),
-            incarnation: self.replica.incarnation.get(),
+            gid: id.gid.get(),
+            incarnation: id.incarnation.get(),
             initialised: true,
             settled: settled.get(),
-            member: self.replica.member.get(),
+            member: id.member.get(),
         };
         let response = self.context.controller.report(report).await;
         let response = response.map_err(|status| ActionError(format!("controller: {}", status.message())))?;

@@ -32,7 +32,7 @@ mod handoff;
 mod limiter;
 mod prefetch;
 mod progress;
-mod source;
+pub(crate) mod source;
 mod target;
 mod write_throttle;
 
@@ -40,12 +40,10 @@ pub(crate) use executor::ShardKvExecutor;
 pub use handoff::Handoffs;
 pub use limiter::{MoveLimiter, MoveLimits};
 pub use progress::{MoveKey, MoveTracker, STEP_DELETING};
-pub(crate) use source::MoveSource;
 use target::MoveTarget;
 pub use write_throttle::WriteThrottle;
 
 use crate::controller::topology::Topology;
-use crate::load::LoadTracker;
 
 /// The state that all shard moves on one node share. Cheap to clone.
 #[derive(Clone)]
@@ -58,19 +56,16 @@ pub struct ShardMoves {
     pub write_throttle: WriteThrottle,
     /// The shards whose final chunk has been proposed on this node.
     pub handoffs: Handoffs,
-    /// The node's operation counters, which tell a move how much client traffic there is.
-    loads: LoadTracker,
 }
 
 impl ShardMoves {
     /// Creates the state. `limits` apply where the cluster settings in `topology` do not override them.
-    pub fn new(topology: Topology, loads: LoadTracker, limits: MoveLimits) -> Self {
+    pub fn new(topology: Topology, limits: MoveLimits) -> Self {
         Self {
             progress: MoveTracker::default(),
             limiter: MoveLimiter::new(topology, limits),
             write_throttle: WriteThrottle::default(),
             handoffs: Handoffs::default(),
-            loads,
         }
     }
 }

@@ -182,7 +182,7 @@ impl MoveTarget {
         cursor: TransferCursor,
         seal: bool,
     ) -> GetShardsDataRequest {
-        let local_cost = self.context.moves.loads.counters.total_cost();
+        let local_cost = self.context.loads.counters.total_cost();
         let (pause, traffic) = self.with_state(key.shard, |state| {
             state.has_final_chunk = false;
             (state.duty_cycle.begin_chunk(local_cost, cursor.phase()), state.duty_cycle.traffic())

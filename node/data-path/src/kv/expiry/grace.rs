@@ -33,8 +33,7 @@ impl CommandHandler {
                 continue;
             }
             let get = Query::Get { shard, key: key.clone(), now_ms: 0, locks: LockMode::Ignore };
-            if let Ok(QueryResult::Reply(reply)) =
-                read_local(&self.quota, &self.context.env.spawner, group, get).await
+            if let Ok(QueryResult::Reply(reply)) = read_local(self, group, get).await
                 && (1..=soon_ms).contains(&reply.expires_at_ms)
             {
                 shards.insert(shard);

@@ -79,8 +79,7 @@ impl CommandHandler {
         for key in &request.keys {
             let shard = shard_of_key(key, shards);
             let get = Query::Get { shard, key: key.clone(), now_ms: 0, locks: LockMode::Ignore };
-            if let Ok(QueryResult::Reply(row)) =
-                read_local(&self.quota, &self.context.env.spawner, group, get).await
+            if let Ok(QueryResult::Reply(row)) = read_local(self, group, get).await
                 && row.expires_at_ms > now_ms
                 && Duration::from_millis(row.expires_at_ms - now_ms) <= lease_duration(request)
             {

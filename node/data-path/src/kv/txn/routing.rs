@@ -245,8 +245,7 @@ impl CommandHandler {
         delivery.failures += 1;
         delivery.group_failures += 1;
         if delivery.failures > PROMPT_RETRIES {
-            let delay = BACKOFF
-                .delay_after(delivery.failures - PROMPT_RETRIES, &*self.context.transactions.0.env.random);
+            let delay = BACKOFF.delay_after(delivery.failures - PROMPT_RETRIES, &*self.context.env.random);
             sleep_until(limits.deadline.min(Instant::now() + delay)).await;
         }
         let is_late = Instant::now() >= limits.deadline;
@@ -336,8 +335,7 @@ impl CommandHandler {
     fn is_transferring(&self, node: Option<NodeId>) -> bool {
         let cached = self.context.topology.current();
         let Some(address) = node.and_then(|node| cached.peer_address(node)) else { return false };
-        let last_progress =
-            self.context.transactions.0.env.network.last_progress(address, ConnectionClass::Client);
+        let last_progress = self.context.env.network.last_progress(address, ConnectionClass::Client);
         last_progress.is_some_and(|at| at.elapsed() < ANSWER_TIMEOUT)
     }
 
@@ -355,14 +353,10 @@ impl CommandHandler {
         };
         let replication_time = progress::allowance(prost::Message::encoded_len(&step) as u64);
         let timeout = ANSWER_TIMEOUT + replication_time + Duration::from_millis(step.lock_wait_ms.into());
-        let timeout = self.context.transactions.0.env.failpoints.choose(
-            failpoint::EARLY_PEER_TIMEOUT,
-            timeout,
-            EARLY_TIMEOUT,
-        );
+        let timeout =
+            self.context.env.failpoints.choose(failpoint::EARLY_PEER_TIMEOUT, timeout, EARLY_TIMEOUT);
         let start = Instant::now();
-        let last_progress =
-            || self.context.transactions.0.env.network.last_progress(&address, ConnectionClass::Client);
+        let last_progress = || self.context.env.network.last_progress(&address, ConnectionClass::Client);
         let gid = GroupId(step.gid);
         let is_finish = matches!(step.kind, Some(Kind::Finish(_)));
         let sending = pin!(self.context.transactions.0.outbox.send(&address, step));
@@ -435,7 +429,7 @@ impl CommandHandler {
     }
 
     fn pick<T: Copy>(&self, items: &[T]) -> Option<T> {
-        items.get(self.context.transactions.0.env.random.below(items.len().max(1) as u64) as usize).copied()
+        items.get(self.context.env.random.below(items.len().max(1) as u64) as usize).copied()
     }
 
     fn remember_route(&self, delivery: &Delivery, step: Step<'_>) {

@@ -12,6 +12,7 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::memory::Share;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Op, PollKeyRequest, PollKeyResponse, Reply};
 use flotilla_raft_store::Group;
@@ -133,8 +134,8 @@ impl Watches {
             return Ok(respond(&first));
         }
         let overloaded = || Reply { retry_after_ms: RETRY_AFTER_MS, ..too_many_polls(gid, "node") };
-        let _admitted =
-            self.0.memory.try_acquire(request.account, REQUEST_BYTES_MIN).map_err(|_| overloaded())?;
+        let pool = handler.context.env.memory.pool(Share::Polls);
+        let _admitted = pool.try_acquire(request.account, REQUEST_BYTES_MIN).map_err(|_| overloaded())?;
         let polls = Arc::clone(&self.0.key_polls);
         loop {
             let units = u32::try_from(Arc::strong_count(&polls) + bytes / 1024).unwrap_or(u32::MAX);

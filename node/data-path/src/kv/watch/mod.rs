@@ -23,9 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::failpoints::Failpoints;
-use flotilla_env::memory::{MemoryBudget, Share};
-use flotilla_env::resource::Resource;
+use flotilla_env::memory::Share;
 use flotilla_proto::kv_v1::feed::{ChangesQuery, ShardChanges};
 use flotilla_proto::kv_v1::{ChangesRequest, ChangesResponse, Code, Reply};
 use flotilla_server::auth::Permission;
@@ -53,13 +51,12 @@ const PERMIT_TIMEOUT: Duration = Duration::from_millis(500);
 const RETRY_AFTER_MS: u64 = 200;
 
 /// The polls of one node. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Watches(Arc<Shared>);
 
+#[derive(Default)]
 struct Shared {
     groups: Mutex<BTreeMap<GroupId, Arc<WatchedGroup>>>,
-    memory: Resource,
-    failpoints: Failpoints,
     events: AtomicU64,
     compacted: AtomicU64,
     /// Each waiting `PollKey` holds a clone, which counts them.
@@ -76,13 +73,6 @@ struct WatchedGroup {
 }
 
 impl Watches {
-    /// Returns the state of a node without watchers.
-    pub fn new(budget: &MemoryBudget, failpoints: Failpoints) -> Self {
-        let memory = budget.pool(Share::Polls).clone();
-        let (groups, events, compacted, key_polls, polling_nodes) = Default::default();
-        Self(Arc::new(Shared { groups, memory, failpoints, events, compacted, key_polls, polling_nodes }))
-    }
-
     fn group(&self, gid: GroupId) -> Arc<WatchedGroup> {
         self.0.groups.lock().entry(gid).or_default().clone()
     }
@@ -169,12 +159,13 @@ impl Watches {
             }
         };
         let bytes = (POSITION_BYTES * query.positions.len()).max(REQUEST_BYTES_MIN);
-        let _admitted = self.0.memory.try_acquire(account, bytes).map_err(|exhausted| Reply {
+        let pool = handler.context.env.memory.pool(Share::Polls);
+        let _admitted = pool.try_acquire(account, bytes).map_err(|exhausted| Reply {
             gid: gid.get(),
             ..pool_refusal(&exhausted, || too_many_polls(gid, "node"))
         })?;
         let watched = self.group(gid);
-        let mut poll = Poll { handler, group, watched: &watched, failpoints: &self.0.failpoints, query };
+        let mut poll = Poll { handler, group, watched: &watched, query };
         loop {
             let shards = tokio::select! {
                 biased;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::failpoints::{Failpoints, failpoint};
+use flotilla_env::failpoints::failpoint;
 use flotilla_proto::kv_v1::feed::{ChangesQuery, Event, FeedPosition, RenewFeeds, ShardChanges};
 use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_raft_store::Group;
@@ -31,7 +31,6 @@ pub(super) struct Poll<'a> {
     pub handler: &'a CommandHandler,
     pub group: Group<ShardKv>,
     pub watched: &'a WatchedGroup,
-    pub failpoints: &'a Failpoints,
     /// Its positions are ordered by shard, and advance past the events that do not match.
     pub query: ChangesQuery,
 }
@@ -218,12 +217,13 @@ impl Poll<'_> {
     }
 
     async fn read_applied(&self) -> Result<Vec<ShardChanges>, Reply> {
-        let bytes_max = self.failpoints.choose(failpoint::TINY_CHANGES_PAGE, self.query.bytes_max, 1);
+        let failpoints = &self.handler.context.env.failpoints;
+        let bytes_max = failpoints.choose(failpoint::TINY_CHANGES_PAGE, self.query.bytes_max, 1);
         let query = Query::Changes(ChangesQuery { bytes_max, ..self.query.clone() });
-        if self.failpoints.is_enabled() && !self.group.machine().is_point_read(&query) {
-            self.failpoints.hit(code_probe::FEED_SCANNED);
+        if failpoints.is_enabled() && !self.group.machine().is_point_read(&query) {
+            failpoints.hit(code_probe::FEED_SCANNED);
         }
-        match read_local(&self.handler.quota, &self.handler.context.env.spawner, &self.group, query).await? {
+        match read_local(self.handler, &self.group, query).await? {
             QueryResult::Changes(shards) => Ok(shards),
             _ => Err(Reply::refused(Code::NotReady, "the events are not ready: retry")),
         }
