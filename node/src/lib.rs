@@ -23,12 +23,9 @@ mod server;
 
 pub use flotilla_node_control::recovery;
 pub use flotilla_node_data::code_probe;
-pub use flotilla_node_data::controller::topology::{
-    TopologySnapshot, decode as decode_topology, encode as encode_topology,
-};
+pub use flotilla_node_data::controller::topology::{decode as decode_topology, encode as encode_topology};
 pub use flotilla_node_data::error::{NodeError, error_chain};
-pub use flotilla_node_data::limits::{OpenFilesError, by_name as budgets};
+pub use flotilla_node_data::limits::by_name as budgets;
 pub use flotilla_node_data::load;
 pub use flotilla_node_data::options::{NodeOptions, NodeSettings, OptionsError, PEER_PORT_OFFSET};
-pub use flotilla_node_data::replica::Replicas;
 pub use node::Node;

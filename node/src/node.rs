@@ -279,7 +279,7 @@ impl Node {
         &self.context.replicas
     }
 
-    /// Returns the node's `GetStatus` response, without the memory usage, disk usage and setting fallbacks.
+    /// Returns the node's `GetStatus` response, without the memory and disk usage.
     pub fn status(&self) -> GetStatusResponse {
         self.context.status(None)
     }

@@ -3,7 +3,6 @@
 //! The `fmt` layer of `tracing-subscriber` does not fit: it writes newlines in values unescaped and values of
 //! any length, and it cannot log the summary of suppressed lines under their own target.
 
-use std::fmt;
 use std::sync::Arc;
 
 use flotilla_proto::monitor_v1::Event;
@@ -120,11 +119,5 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Logger {
         }
         self.0.call_sites.lock().set_message(metadata, &line.message);
         self.emit(&line);
-    }
-}
-
-impl fmt::Debug for Logger {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Logger").finish_non_exhaustive()
     }
 }

@@ -5,7 +5,7 @@
 //! `prometheus-client`. Nothing runs between scrapes, and a removed replica leaves no series behind.
 //!
 //! The number of series depends only on the number of replicas and their members. No label may have a shard,
-//! a key, a user or an address as its value.
+//! a key, a user or an address as its value. The one exception counts the oversized Redis requests by user.
 
 mod cuts;
 mod memory;

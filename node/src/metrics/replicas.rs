@@ -13,14 +13,11 @@ use super::page::{Labels, Page, label, load, ms_to_seconds, seconds};
 
 pub fn encode(page: &mut Page<'_>, context: &NodeContext, report: &GetStatusResponse) -> fmt::Result {
     encode_raft(page, report)?;
+    let replicas = context.replicas.all().into_iter();
     page.counters(
         "flotilla_replica_leader_changes_total",
         "Leader changes that the replica has seen.",
-        context
-            .replicas
-            .all()
-            .into_iter()
-            .map(|(id, it)| (label("gid", id.gid.get()), it.watch().borrow().leader_changes)),
+        replicas.map(|(id, it)| (label("gid", id.gid.get()), it.watch().borrow().leader_changes)),
     )?;
     encode_followers(page, report)?;
     encode_shards(page, report)?;

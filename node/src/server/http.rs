@@ -15,7 +15,7 @@ use flotilla_env::net::NetworkError;
 use flotilla_gateway::http::ApiError;
 use flotilla_node_data::NodeContext;
 use flotilla_server::http_server;
-use flotilla_server::quota::{ClientQuota, NodeQuota, Work};
+use flotilla_server::quota::{ClientQuota, Work};
 use tokio::net::TcpListener;
 use tonic::service::Routes;
 
@@ -41,7 +41,6 @@ pub async fn bind(
     address: SocketAddr,
     server: HttpServer,
     api: Router,
-    quota: Arc<NodeQuota>,
 ) -> Result<impl Future<Output = ()> + Send + 'static, NetworkError> {
     let fail = |source| NetworkError::Listen { address, source };
     let listener = TcpListener::bind(address).await.map_err(fail)?;
@@ -61,7 +60,7 @@ pub async fn bind(
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
     let routes = context.access.guard(flotilla_server::Port::Http, Routes::from(routes));
     let routes = routes.into_axum_router().layer(from_fn_with_state(hosts, cross_site::guard));
-    Ok(http_server::serve(listener, tls, routes.into(), quota))
+    Ok(http_server::serve(listener, tls, routes.into(), context.quota.clone()))
 }
 
 /// The requests under `/api` that change something have all their arguments in the body.

@@ -123,7 +123,7 @@ impl Servers {
         let context = &self.context;
         let spawner = &context.env.spawner;
         if context.access.is_enforced() {
-            spawner.spawn(self.context.quota.clone().close_revoked(context.access.clone()));
+            spawner.spawn(context.quota.clone().close_revoked(context.access.clone()));
         }
         spawner.spawn(gateway::close_connections_while_fenced(context));
         if let Some(listener) = redis {
@@ -131,7 +131,7 @@ impl Servers {
             spawner.spawn(self.redis.clone().serve(
                 listener,
                 context.env.tls.clone(),
-                self.context.quota.clone(),
+                context.quota.clone(),
                 stop,
             ));
         }
@@ -153,7 +153,7 @@ impl Servers {
             .merge(dashboard)
             .merge(flotilla_gateway::http::routes(self.gateway.clone()));
         let server = HttpServer { context: context.clone(), metrics: self.metrics.clone() };
-        let task = http::bind(address, server, api, self.context.quota.clone()).await?;
+        let task = http::bind(address, server, api).await?;
         context.spawn_essential("the HTTP server", Box::pin(task));
         Ok(())
     }

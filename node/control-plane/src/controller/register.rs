@@ -11,7 +11,6 @@ use flotilla_node_data::BACKOFF;
 use flotilla_node_data::NodeContext;
 use flotilla_node_data::controller::topology::TopologySnapshot;
 use flotilla_node_data::error::NodeError;
-use flotilla_node_data::options::NodeIdentity;
 use flotilla_proto::ctrl_v1::{Code, NodeRecord, Register, Registry};
 use flotilla_proto::identity::is_other_bootstrap;
 use tokio::time::{Instant, sleep};
@@ -35,17 +34,13 @@ pub fn mark_if_unregistered(context: &NodeContext) {
 /// Returns [`NodeError::RegistrationRefused`] if the controller rejects the node permanently.
 pub async fn keep_registered(context: &NodeContext) -> Result<(), NodeError> {
     let NodeContext { identity, controller, topology, env, .. } = context;
-    let NodeIdentity { cluster, node, disk, address, peer_address, redis_address, .. } = identity.clone();
-    let cluster = cluster.to_string();
-    let node = node.get();
-    let disk = disk.get();
     let register = Register {
-        cluster,
-        node,
-        disk,
-        address,
-        peer_address,
-        redis_address,
+        cluster: identity.cluster.to_string(),
+        node: identity.node.get(),
+        disk: identity.disk.get(),
+        address: identity.address.clone(),
+        peer_address: identity.peer_address.clone(),
+        redis_address: identity.redis_address.clone(),
         zone: context.options.zone.clone(),
         cluster_version_min: identity.cluster_versions.min,
         cluster_version_max: identity.cluster_versions.max,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use flotilla_env::leader::{FailedAttempt, find_leader};
 use flotilla_node_data::replica::{HostedReplica, Replicas};
 use flotilla_proto::ctrl_v1::{
-    Code, GroupRecord, GroupState, Response, TransferLeaderRequest, TransferLocalLeaderRequest,
+    Code, GroupRecord, GroupState, Registry, Response, TransferLeaderRequest, TransferLocalLeaderRequest,
     TransferLocalLeaderResponse,
 };
 use flotilla_raft_store::{Group, MembershipError};
@@ -88,8 +88,7 @@ pub async fn handle_request(
 ) -> Response {
     let machine = controller.machine();
     let registry = machine.registry();
-    let gid = request.gid;
-    let node = request.node;
+    let TransferLeaderRequest { gid, node } = *request;
     let respond = |code: Code, message: String| Response {
         code: code.into(),
         message,
@@ -101,9 +100,7 @@ pub async fn handle_request(
     let Some(group) = group else {
         return respond(Code::NotFound, format!("gid: there is no group {gid}; see flotilla status"));
     };
-    if let Err((code, message)) =
-        check_target_node(scheduler, registry.node(node).map(|record| record.drained), group, node)
-    {
+    if let Err((code, message)) = check_target_node(scheduler, registry, group, node) {
         return respond(code, message);
     }
     let started = Instant::now();
@@ -127,21 +124,17 @@ pub async fn handle_request(
 
 fn check_target_node(
     scheduler: &Scheduler,
-    drained: Option<bool>,
+    registry: &Registry,
     group: &GroupRecord,
     node: u64,
 ) -> Result<(), (Code, String)> {
     let gid = group.gid;
-    match drained {
-        None => {
-            return Err((Code::NotFound, format!("node: {node} never registered; see flotilla ctl nodes")));
-        }
-        Some(true) => {
-            let message =
-                format!("node: {node} is drained; undo that first: flotilla ctl drain --cancel {node}");
-            return Err((Code::Refused, message));
-        }
-        Some(false) => {}
+    let Some(record) = registry.node(node) else {
+        return Err((Code::NotFound, format!("node: {node} never registered; see flotilla ctl nodes")));
+    };
+    if record.drained {
+        let message = format!("node: {node} is drained; undo that first: flotilla ctl drain --cancel {node}");
+        return Err((Code::Refused, message));
     }
     if !group.has_replica_on(node) {
         let hosts: Vec<String> = group.replicas.iter().map(|replica| replica.node.to_string()).collect();

@@ -365,13 +365,16 @@ mod tests {
 
     use super::*;
 
+    /// Records a heartbeat in which `node` reports one replica.
+    fn report(liveness: &Liveness, node: u64, group: node_heartbeat::Group) {
+        liveness.record_heartbeat(NodeHeartbeat { node, groups: vec![group], ..NodeHeartbeat::default() });
+    }
+
     #[tokio::test(start_paused = true)]
     async fn leader_is_live_claimant_with_highest_term() {
         let liveness = Liveness::default();
         let send_heartbeat = |node, gid, term, is_leader| {
-            let groups =
-                vec![node_heartbeat::Group { gid, term, is_leader, ..node_heartbeat::Group::default() }];
-            liveness.record_heartbeat(NodeHeartbeat { node, groups, ..NodeHeartbeat::default() });
+            report(&liveness, node, node_heartbeat::Group { gid, term, is_leader, ..Default::default() });
         };
         let leader = || liveness.leader(&GroupRecord { gid: 7, ..GroupRecord::default() });
         send_heartbeat(1, 7, 5, true);
@@ -387,9 +390,7 @@ mod tests {
     async fn recent_transfer_overrides_stale_heartbeats() {
         let liveness = Liveness::default();
         let send_heartbeat = |node, term, is_leader| {
-            let groups =
-                vec![node_heartbeat::Group { gid: 7, term, is_leader, ..node_heartbeat::Group::default() }];
-            liveness.record_heartbeat(NodeHeartbeat { node, groups, ..NodeHeartbeat::default() });
+            report(&liveness, node, node_heartbeat::Group { gid: 7, term, is_leader, ..Default::default() });
         };
         let group = GroupRecord { gid: 7, ..GroupRecord::default() };
         let leader = || liveness.leaders([&group].into_iter(), |_| None).get(&7).map(|led| led.node);
@@ -441,11 +442,7 @@ mod tests {
                 catching_up_member: is_catching_up_member,
                 ..node_heartbeat::Group::default()
             };
-            liveness.record_heartbeat(NodeHeartbeat {
-                node: 1,
-                groups: vec![own],
-                ..NodeHeartbeat::default()
-            });
+            report(&liveness, 1, own);
             assert_eq!(liveness.can_lead(&group, 2), !is_catching_up_member);
         }
     }
@@ -465,11 +462,7 @@ mod tests {
                     lags,
                     ..node_heartbeat::Group::default()
                 };
-                liveness.record_heartbeat(NodeHeartbeat {
-                    node,
-                    groups: vec![own],
-                    ..NodeHeartbeat::default()
-                });
+                report(&liveness, node, own);
             }
         };
         send_heartbeats();

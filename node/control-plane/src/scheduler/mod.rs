@@ -79,21 +79,18 @@ struct SchedulerPolicy {
 }
 
 impl SchedulerPolicy {
-    /// Combines the cluster settings in `registry` with `node_settings`.
-    pub fn resolve(registry: &Registry, node_settings: &NodeSettings) -> Self {
-        let cluster_settings = registry.settings.unwrap_or_default();
-        let changes = cluster_settings.replica_changes_max.unwrap_or(node_settings.replica_changes_max);
-        let lost_after = Duration::from_millis(
-            cluster_settings.node_lost_after_ms.unwrap_or(node_settings.node_lost_after_ms),
-        );
+    /// Combines the cluster settings in `registry` with the node's settings.
+    pub fn resolve(registry: &Registry, node: &NodeSettings) -> Self {
+        let cluster = registry.settings.unwrap_or_default();
+        let changes = cluster.replica_changes_max.unwrap_or(node.replica_changes_max);
+        let duration = |ms: Option<u64>, default_ms| Duration::from_millis(ms.unwrap_or(default_ms));
         Self {
-            node_lost_after: lost_after,
+            node_lost_after: duration(cluster.node_lost_after_ms, node.node_lost_after_ms),
             replica_changes_max: usize::try_from(changes).unwrap_or(usize::MAX),
-            balance_leaders_after: Duration::from_millis(
-                cluster_settings.balance_leaders_after_ms.unwrap_or(node_settings.balance_leaders_after_ms),
-            ),
-            balance_replicas_after: Duration::from_millis(
-                cluster_settings.balance_replicas_after_ms.unwrap_or(node_settings.balance_replicas_after_ms),
+            balance_leaders_after: duration(cluster.balance_leaders_after_ms, node.balance_leaders_after_ms),
+            balance_replicas_after: duration(
+                cluster.balance_replicas_after_ms,
+                node.balance_replicas_after_ms,
             ),
         }
     }
@@ -241,17 +238,12 @@ impl SchedulerLoop {
     }
 
     async fn schedule_replicas(&mut self, before: &ShardCtrler) {
-        let unreachable = reachability::check(
-            &self.scheduler.liveness,
-            &self.scheduler.context.controller,
-            before.registry(),
-        )
-        .await;
+        let Scheduler { liveness, context, .. } = &self.scheduler;
+        let unreachable = reachability::check(liveness, &context.controller, before.registry()).await;
         // The reachability check may have taken seconds, so read the state again.
         let machine = &*self.group.machine();
         let registry = machine.registry();
-        let policy = SchedulerPolicy::resolve(registry, &self.scheduler.context.options.settings);
-        let liveness = &self.scheduler.liveness;
+        let policy = SchedulerPolicy::resolve(registry, &context.options.settings);
         let mut observed = Observations {
             health: self.scheduler.health(registry),
             stopped: self.stopped_replicas.update(registry, liveness, policy.node_lost_after),

@@ -88,12 +88,6 @@ struct AccessStore {
     held_back: Option<Arc<AccessRules>>,
 }
 
-impl std::fmt::Debug for Topology {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Topology").field("file", &self.file).finish_non_exhaustive()
-    }
-}
-
 impl Topology {
     /// Loads the cache from the data directory `dir`. If the file is missing or corrupt, the cache starts
     /// empty and is refilled from the controller.
@@ -355,14 +349,14 @@ mod tests {
 
     #[test]
     fn cache_is_monotonic_persistent_and_checksummed() {
-        let dir = std::env::temp_dir().join(format!("flotilla-topology-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).expect("temporary directory");
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path();
         let disk: Arc<dyn Disk> = Arc::new(RocksDisk::new(&RocksOptions::default()));
-        let topology = Topology::open(disk.clone(), &dir).expect("open the topology cache");
+        let topology = Topology::open(disk.clone(), dir).expect("open the topology cache");
         topology.update(Some(ShardConfig { num: 3, shards: vec![1, 2], cluster_version: 1 }), None);
         topology.update(Some(ShardConfig { num: 2, shards: vec![9, 9], cluster_version: 1 }), None);
         topology.update(None, Some(Registry { revision: 4, ..Registry::default() }));
-        let reopened = || Topology::open(disk.clone(), &dir).expect("open the topology cache").current();
+        let reopened = || Topology::open(disk.clone(), dir).expect("open the topology cache").current();
         assert_eq!((reopened().config.num, reopened().registry.revision), (3, 4));
         let intact = std::fs::read(dir.join("topology")).expect("read the topology file");
         for byte in 0..intact.len() {
@@ -371,7 +365,6 @@ mod tests {
             std::fs::write(dir.join("topology"), bad).expect("corrupt the topology file");
             assert_eq!((reopened().config.num, reopened().registry.revision), (0, 0), "byte {byte}");
         }
-        std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   service (unary) --+                          +-- read:  ReadIndex, or a stale local read
-//!                     +--> commands: route, -----+
-//!   stream -----------+    retry, park           +-- write: one proposal for a batch of one or more writes
+//!                     +--> command_handler: -----+
+//!   stream -----------+    route, retry, park    +-- write: one proposal for a batch of one or more writes
 //! ```
 //!
 //! A command names its group. The handler hashes the key to a shard and passes the command to the local

@@ -51,10 +51,8 @@ pub fn serve(
 ) -> impl Stream<Item = Result<CommandStreamResponse, Status>> + Send + use<> {
     let (sender, receiver) = mpsc::channel(RESPONSE_QUEUE_MAX);
     let context = commands.context.clone();
-    context
-        .env
-        .spawner
-        .spawn(context.replicas.in_flight_calls().track_future(run(commands, requests, sender)));
+    let serving = context.replicas.in_flight_calls().track_future(run(commands, requests, sender));
+    context.env.spawner.spawn(serving);
     tokio_stream::wrappers::ReceiverStream::new(receiver)
 }
 

@@ -35,7 +35,7 @@ const SERVING_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A response that may redirect the caller to another replica.
 pub trait PeerResponse {
-    /// Whether another replica might succeed after `NotReady`. It does not if only the leader serves the call.
+    /// Whether another replica might succeed after `NotReady`. None can if only the leader serves the call.
     const IS_NOT_READY_RETRIED: bool = true;
 
     /// Returns the response's code, leader hint and error message.
@@ -171,8 +171,8 @@ impl GroupClient {
         self.timeouts.lock().get(&gid).is_some_and(|streak| streak.unresponsive_until > Instant::now())
     }
 
-    // Returns the timeout of one attempt. It doubles with each call in a row that timed out, because
-    // a replica with slow links to its followers might never commit a large batch within the initial timeout.
+    // Returns the timeout of one attempt. It doubles with each consecutive call that timed out, because a
+    // replica with slow links to its followers might never commit a large batch within the initial timeout.
     fn attempt_timeout(&self, gid: GroupId) -> Duration {
         let count = self.timeouts.lock().get(&gid).map_or(0, |streak| streak.count);
         ATTEMPT_TIMEOUT.saturating_mul(1 << count.min(4))

@@ -180,7 +180,6 @@ impl MoveLimiter {
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
     use std::pin::Pin;
     use std::sync::Arc;
 
@@ -190,11 +189,10 @@ mod tests {
 
     use super::*;
 
-    fn topology(name: &str) -> (PathBuf, Topology) {
-        let dir = std::env::temp_dir().join(format!("flotilla-limiter-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).expect("temporary directory");
+    fn topology() -> (tempfile::TempDir, Topology) {
+        let dir = tempfile::tempdir().expect("temporary directory");
         let disk = Arc::new(RocksDisk::new(&RocksOptions::default()));
-        let topology = Topology::open(disk, &dir).expect("open the topology cache");
+        let topology = Topology::open(disk, dir.path()).expect("open the topology cache");
         (dir, topology)
     }
 
@@ -208,7 +206,7 @@ mod tests {
 
     #[tokio::test]
     async fn chunk_size_depends_on_traffic_phase_and_rate_limit() {
-        let (dir, topology) = topology("sizes");
+        let (_dir, topology) = topology();
         let delta =
             |rounds| TransferCursor { phase: TransferPhase::Delta.into(), rounds, ..Default::default() };
         let base = TransferCursor::default();
@@ -226,21 +224,19 @@ mod tests {
             100,
             "never more than the node's setting"
         );
-        std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_cancelled_wait_does_not_delay_other_moves() {
-        let (dir, topology) = topology("cancel");
+        let (_dir, topology) = topology();
         let limiter = limiter(&topology, 2, 1000);
         assert!(timeout(Duration::from_secs(1), limiter.acquire_bytes(1 << 20)).await.is_err());
         assert!(timeout(Duration::from_millis(200), limiter.acquire_bytes(100)).await.is_ok());
-        std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
     }
 
     #[tokio::test(start_paused = true)]
     async fn move_keeps_its_slot_between_chunks_until_timeout() {
-        let (dir, topology) = topology("slots");
+        let (_dir, topology) = topology();
         let limiter = limiter(&topology, 1, 0);
         let key = |shard| MoveKey { gid: GroupId(1), config: ConfigNum(1), shard: ShardId(shard) };
         let slot = limiter.acquire_slot().await.expect("the slot is free");
@@ -272,12 +268,11 @@ mod tests {
         set(2, Some(1));
         all.into_iter().zip(3..).for_each(|(slot, shard)| limiter.keep_slot(key(shard), slot));
         assert_eq!((3..=5).filter(|shard| limiter.take_slot(key(*shard)).is_some()).count(), 1);
-        std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
     }
 
     #[tokio::test(start_paused = true)]
     async fn cluster_settings_override_the_nodes_limits_at_once() {
-        let (dir, topology) = topology("settings");
+        let (_dir, topology) = topology();
         let limiter = limiter(&topology, 2, 1000);
         let set = |revision, move_bytes_per_second, moves_max| {
             let settings = Some(ClusterSettings { move_bytes_per_second, moves_max, ..Default::default() });
@@ -311,6 +306,5 @@ mod tests {
         let start = Instant::now();
         tokio::join!(limiter.acquire_bytes(1 << 30), limiter.acquire_bytes(1 << 30), raised);
         assert!(start.elapsed() == Duration::from_secs(1), "{:?}", start.elapsed());
-        std::fs::remove_dir_all(&dir).expect("remove the temporary directory");
     }
 }

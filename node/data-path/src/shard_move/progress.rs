@@ -345,6 +345,11 @@ mod tests {
 
     const KEY: MoveKey = MoveKey { gid: GroupId(2), config: ConfigNum(5), shard: ShardId(7) };
 
+    /// Returns the moves into the group of [`KEY`], while all of its shards are in `phase`.
+    fn reported(moves: &MoveTracker, phase: ShardPhase) -> Vec<MoveProgress> {
+        moves.moves_into(KEY.gid, |_, _| phase)
+    }
+
     fn chunk(remaining_bytes: u64) -> Chunk {
         Chunk {
             remaining_bytes,
@@ -362,14 +367,14 @@ mod tests {
             moves.on_chunk_received(KEY, &chunk(remaining), 100_000);
             moves.on_chunk_committed(KEY);
         }
-        let current = moves.moves_into(GroupId(2), |_, _| ShardPhase::Pulling).remove(0);
+        let current = reported(&moves, ShardPhase::Pulling).remove(0);
         assert_eq!(
             (current.bytes, current.bytes_remaining, current.bytes_per_second),
             (200_000, 800_000, 1_000_000)
         );
         assert_eq!((current.eta_ms, current.elapsed_ms, current.from, current.started_ms), (800, 200, 1, 42));
         moves.on_failure(KEY, "timed out", 0);
-        let current = moves.moves_into(GroupId(2), |_, _| ShardPhase::Pulling).remove(0);
+        let current = reported(&moves, ShardPhase::Pulling).remove(0);
         assert_eq!((current.step.as_str(), current.retries, current.finished), ("rows", 1, false));
         assert_eq!((current.bytes_per_second, current.eta_ms), (0, 0), "a failing move has no estimate");
         moves.on_chunk_requested(KEY, GroupId(1), 0);
@@ -377,13 +382,9 @@ mod tests {
         tokio::time::advance(Duration::from_millis(7)).await;
         moves.on_chunk_received(KEY, &Chunk { last: Some(Box::default()), ..chunk(0) }, 100);
         tokio::time::advance(Duration::from_millis(3)).await;
-        assert_eq!(
-            moves.moves_into(GroupId(2), |_, _| ShardPhase::Gcing),
-            [],
-            "status is read between apply and the reply"
-        );
+        assert_eq!(reported(&moves, ShardPhase::Gcing), [], "status is read between apply and the reply");
         moves.on_chunk_committed(KEY);
-        let ended = moves.moves_into(GroupId(2), |_, _| ShardPhase::Gcing).remove(0);
+        let ended = reported(&moves, ShardPhase::Gcing).remove(0);
         assert_eq!((ended.pause_ms, ended.step.as_str(), ended.finished), (10, "arrived", true));
         assert_eq!((ended.elapsed_ms, ended.last_error.as_str()), (210, ""));
         assert_eq!(moves.moves_into(GroupId(3), |_, _| ShardPhase::Pulling), []);
@@ -398,19 +399,12 @@ mod tests {
             moves.finish(key, "rolled back");
         }
         moves.on_chunk_requested(KEY, GroupId(1), 0);
-        assert_eq!(moves.moves_into(GroupId(2), |_, _| ShardPhase::Pulling).len(), HISTORY_MAX + 1);
+        assert_eq!(reported(&moves, ShardPhase::Pulling).len(), HISTORY_MAX + 1);
         moves.remove_group(GroupId(2));
-        assert_eq!(
-            moves.moves_into(GroupId(2), |_, _| ShardPhase::Pulling).len(),
-            HISTORY_MAX,
-            "only the history remains"
-        );
+        assert_eq!(reported(&moves, ShardPhase::Pulling).len(), HISTORY_MAX, "only the history remains");
         (0..2000).for_each(|config| {
             moves.on_failure(MoveKey { config: ConfigNum(config), ..KEY }, "timed out", 0)
         });
-        assert_eq!(
-            moves.moves_into(GroupId(2), |_, _| ShardPhase::Pulling).len(),
-            HISTORY_MAX + TRACKED_MOVES_MAX
-        );
+        assert_eq!(reported(&moves, ShardPhase::Pulling).len(), HISTORY_MAX + TRACKED_MOVES_MAX);
     }
 }
