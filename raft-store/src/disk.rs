@@ -50,11 +50,11 @@ pub trait Disk: Send + Sync + 'static {
         self.open_data_read_only(dir)
     }
 
-    /// Optionally writes an SST to disk before its entry is appended, so that the shared log writer only has
-    /// to rename the file. Returns the same content; the caller must append the returned `Bytes`, which own
-    /// the staged file.
-    fn stage_sst(&self, sst: Bytes) -> Bytes {
-        sst
+    /// Optionally writes an SST, or the commands of a large entry, to disk before the entry is appended, so
+    /// that the shared log writer only has to rename the file. Returns the same content; the caller must
+    /// append the returned `Bytes`, which own the staged file.
+    fn stage_sideloaded(&self, bytes: Bytes) -> Bytes {
+        bytes
     }
 
     /// Returns the file system for the metadata files (`identity`, `mark`, `CURRENT`), and for copying,
@@ -161,8 +161,8 @@ impl Disk for RocksDisk {
         Ok(Arc::new(RocksDataEngine::open_read_only(dir, &self.shared.with_own_block_cache())?))
     }
 
-    fn stage_sst(&self, sst: Bytes) -> Bytes {
-        self.sideload_dir.stage(sst)
+    fn stage_sideloaded(&self, bytes: Bytes) -> Bytes {
+        self.sideload_dir.stage(bytes)
     }
 
     fn oldest_read(&self) -> Option<u64> {

@@ -36,7 +36,7 @@ use crate::state::view::{FailureKind, Replica};
 use crate::store::Store;
 use crate::transport::handler::{GroupHandler, LastContact, PENDING_APPENDS_MAX};
 use crate::transport::peer_client::{PeerClients, PeerState};
-use crate::transport::sst_staging::SstStager;
+use crate::transport::sideload_staging::SideloadStager;
 
 impl<M: StateMachine> Group<M> {
     /// Opens and starts a replica, creating it if this disk has never held it. Peers can reach it once it is
@@ -113,7 +113,7 @@ impl<M: StateMachine> Group<M> {
             stop: spawner.token().child_token(),
             first_member: log.forced_recovery().first_new_member.into(),
             applied_at_open,
-            stager: SstStager::default(),
+            stager: SideloadStager::default(),
             space: store.space.clone(),
             incoming_snapshot: Default::default(),
             chunk_timeout: Duration::from_millis(timings.snapshot_chunk_ms_max),

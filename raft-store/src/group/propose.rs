@@ -450,7 +450,7 @@ async fn write_to_raft<M: StateMachine>(
     // Otherwise this copy would stay in memory until the entry is applied.
     drop(batch);
     if commands.is_large() {
-        commands.batch = blocking(|| disk.stage_sst(commands.batch.clone()));
+        commands.batch = blocking(|| disk.stage_sideloaded(commands.batch.clone()));
     }
     if raft.write(commands).responder(responder).await.is_err() {
         return Err(ProposeError::Stopped);

@@ -34,6 +34,6 @@ impl<M: StateMachine> Group<M> {
         });
         let sst = sst.ok()?;
         let fits = sst.len() + bulk.command.bytes_len() < self.inner.limits.command_bytes_max;
-        fits.then(|| (bulk.command, self.inner.replica.dir.disk().stage_sst(sst)))
+        fits.then(|| (bulk.command, self.inner.replica.dir.disk().stage_sideloaded(sst)))
     }
 }

@@ -25,8 +25,8 @@ use crate::space::{DiskPressure, DiskSpace};
 use crate::state::erased::ErasedReplica;
 use crate::transport::peer_client::{PeerClients, VoteKind};
 use crate::transport::read_index_acks::accepts_leader;
+use crate::transport::sideload_staging::SideloadStager;
 use crate::transport::snapshot::recv::{IncomingSnapshot, SnapshotReceiver};
-use crate::transport::sst_staging::SstStager;
 
 /// How long the refusal of a snapshot that does not fit is delayed. The leader would retry it at once.
 const SNAPSHOT_REFUSAL_DELAY: Duration = Duration::from_secs(1);
@@ -49,7 +49,7 @@ pub(crate) struct GroupHandler {
     pub first_member: flotilla_types::MemberId,
     /// The last applied entry when the replica was opened. The log's commit index may be behind it.
     pub applied_at_open: Option<LogId>,
-    pub stager: SstStager,
+    pub stager: SideloadStager,
     /// The disk whose pressure is reported in append replies, and on which a snapshot must fit.
     pub space: Arc<DiskSpace>,
     pub incoming_snapshot: IncomingSnapshot,
@@ -167,7 +167,7 @@ impl GroupHandler {
     }
 
     /// Writes what the entries sideload, so that the shared log writer only has to rename the files.
-    pub fn stage_ssts(&self, request: &mut AppendEntriesRequest<C>) {
+    pub fn stage_sideloaded(&self, request: &mut AppendEntriesRequest<C>) {
         for entry in &mut request.entries {
             let Payload::Normal(commands) = &mut entry.payload else { continue };
             let sideloaded = if commands.is_large() { &mut commands.batch } else { &mut commands.sst };

@@ -16,8 +16,9 @@
 //!
 //! * Sending: [`peer_client`] is openraft's network client, and [`replication`] sends it one group's entries.
 //! * Receiving: [`server`] routes requests, [`validate`] checks them, [`handler`] serves them, and
-//!   [`sst_staging`] writes their SSTs.
+//!   [`sideload_staging`] writes their SSTs and large entries.
 //! * Both ends: [`appends`], [`leader_check`], [`snapshot`].
+//! * The speed of the links to other nodes: [`link_probe`].
 //! * Leader state derived from replies: [`read_index_acks`], [`clock_skew`], [`snapshot_progress`],
 //!   [`round_trips`].
 
@@ -31,9 +32,9 @@ pub(crate) mod read_index_acks;
 mod replication;
 pub(crate) mod round_trips;
 pub(crate) mod server;
+pub(crate) mod sideload_staging;
 pub(crate) mod snapshot;
 pub(crate) mod snapshot_progress;
-pub(crate) mod sst_staging;
 pub(crate) mod validate;
 mod window;
 

@@ -150,7 +150,7 @@ impl IncomingStream {
     ) -> Result<(Arc<GroupHandler>, AppendEntriesRequest<C>), Status> {
         let recipient = self.server.resolve(request.route, self.certified)?;
         let mut request = recipient.decode_append(request)?;
-        recipient.handler.stage_ssts(&mut request);
+        recipient.handler.stage_sideloaded(&mut request);
         Ok((self.served(recipient), request))
     }
 

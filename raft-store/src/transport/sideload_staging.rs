@@ -1,7 +1,7 @@
-//! Stages the SSTs of incoming entries.
+//! Stages what incoming entries [sideload](crate::log::sideload): an SST, or the commands of a large entry.
 //!
-//! All groups of a node share one log writer. A follower therefore writes and fsyncs an
-//! entry's SST before Raft sees the entry, so that only this group waits for the write.
+//! All groups of a node share one log writer. A follower therefore writes and fsyncs that file before Raft
+//! sees the entry, so that only this group waits for the write.
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
@@ -10,26 +10,26 @@ use crate::blocking::blocking;
 use crate::disk::Disk;
 use crate::log::sideload::LARGE_BATCH_BYTES_MIN;
 
-/// The maximum number of SSTs that one replica stages at a time. On a hung disk each write keeps blocking a
+/// The maximum number of files that one replica stages at a time. On a hung disk each write keeps blocking a
 /// thread, even after the leader has timed out and opened another stream.
 const CONCURRENT_WRITES_MAX: usize = 16;
 
-/// Stages the incoming SSTs of one replica.
-pub(crate) struct SstStager(Semaphore);
+/// Stages the files of one replica's incoming entries.
+pub(crate) struct SideloadStager(Semaphore);
 
-impl Default for SstStager {
+impl Default for SideloadStager {
     fn default() -> Self {
         Self(Semaphore::new(CONCURRENT_WRITES_MAX))
     }
 }
 
-impl SstStager {
-    /// Stages `sst` and returns the same bytes. At the limit, it leaves the write to the log writer.
-    pub fn stage(&self, disk: &dyn Disk, sst: Bytes) -> Bytes {
+impl SideloadStager {
+    /// Stages `bytes` and returns the same content. At the limit, it leaves the write to the log writer.
+    pub fn stage(&self, disk: &dyn Disk, bytes: Bytes) -> Bytes {
         // Each blocked thread also keeps its bytes in memory.
-        let permits = if sst.len() >= LARGE_BATCH_BYTES_MIN { CONCURRENT_WRITES_MAX } else { 1 };
-        let Ok(_permit) = self.0.try_acquire_many(permits as u32) else { return sst };
-        blocking(|| disk.stage_sst(sst))
+        let permits = if bytes.len() >= LARGE_BATCH_BYTES_MIN { CONCURRENT_WRITES_MAX } else { 1 };
+        let Ok(_permit) = self.0.try_acquire_many(permits as u32) else { return bytes };
+        blocking(|| disk.stage_sideloaded(bytes))
     }
 }
 
@@ -42,7 +42,7 @@ mod tests {
     fn staging_is_skipped_while_too_many_writes_are_in_flight() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let disk = RocksDisk::new(&RocksOptions::default());
-        let stager = SstStager::default();
+        let stager = SideloadStager::default();
         let _log = disk.open_log(dir.path()).expect("a log");
         let files = || std::fs::read_dir(dir.path().join("tables")).expect("list").count();
         let hung = stager.0.try_acquire_many(CONCURRENT_WRITES_MAX as u32).expect("all permits");
