@@ -134,19 +134,23 @@ pub(crate) fn full_compaction_options() -> rocksdb::CompactOptions {
     options
 }
 
+/// Returns an integer property of the database, or 0 if it is not available.
+pub(crate) fn property(db: &DB, name: &str) -> u64 {
+    db.property_int_value(name).ok().flatten().unwrap_or(0)
+}
+
 /// Returns the properties of the database that the metrics export.
 pub(crate) fn database_stats(db: &DB) -> DatabaseStats {
-    let property = |name: &str| db.property_int_value(name).ok().flatten().unwrap_or(0);
     DatabaseStats {
-        sst_bytes: property("rocksdb.total-sst-files-size") + property("rocksdb.total-blob-file-size"),
-        memtable_bytes: property("rocksdb.cur-size-all-mem-tables"),
-        pending_compaction_bytes: property("rocksdb.estimate-pending-compaction-bytes"),
-        level0_files: property("rocksdb.num-files-at-level0"),
+        sst_bytes: property(db, "rocksdb.total-sst-files-size")
+            + property(db, "rocksdb.total-blob-file-size"),
+        memtable_bytes: property(db, "rocksdb.cur-size-all-mem-tables"),
+        pending_compaction_bytes: property(db, "rocksdb.estimate-pending-compaction-bytes"),
+        level0_files: property(db, "rocksdb.num-files-at-level0"),
     }
 }
 
 /// Returns the total size of the database's SSTs and memtables.
 pub(crate) fn size_bytes(db: &DB) -> u64 {
-    let property = |name: &str| db.property_int_value(name).ok().flatten().unwrap_or(0);
-    property("rocksdb.total-sst-files-size") + property("rocksdb.cur-size-all-mem-tables")
+    property(db, "rocksdb.total-sst-files-size") + property(db, "rocksdb.cur-size-all-mem-tables")
 }

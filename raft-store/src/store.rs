@@ -208,7 +208,7 @@ impl Store {
         let (log, marker, sequence) = open_log(&dir, &*options.disk)?;
         let writer = LogWriter::start(
             log.clone(),
-            Some(marker),
+            marker,
             sequence,
             options.writer_mode,
             &options.disk,

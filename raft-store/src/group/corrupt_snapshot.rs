@@ -12,7 +12,6 @@ use tokio_util::sync::CancellationToken;
 use super::members::{start_transfer, transfer_blocker};
 use crate::blocking::blocking;
 use crate::error::{error_chain, is_corrupt};
-use crate::log::replica_log::ReplicaLog;
 use crate::raft_types::Raft;
 use crate::state::erased::ErasedReplica;
 use crate::transport::peer_client::PeerClients;
@@ -22,7 +21,6 @@ use crate::transport::peer_client::PeerClients;
 pub(crate) async fn run(
     raft: Raft,
     replica: Arc<dyn ErasedReplica>,
-    log: Arc<ReplicaLog>,
     peers: PeerClients,
     stop: CancellationToken,
 ) {
@@ -37,17 +35,17 @@ pub(crate) async fn run(
                 replica = %peers.local, error, advice,
                 "this replica's snapshot is corrupt; transferring leadership so that another voter sends one"
             );
-            transfer_leadership(&raft, &log, &peers).await;
+            transfer_leadership(&raft, &peers).await;
         }
     }
 }
 
 /// Transfers leadership to the first eligible voter. If there is none, the next rejected snapshot triggers
 /// another attempt.
-async fn transfer_leadership(raft: &Raft, log: &ReplicaLog, peers: &PeerClients) {
+async fn transfer_leadership(raft: &Raft, peers: &PeerClients) {
     let members = raft.metrics().borrow_watched().membership_config.clone();
     for member in members.voter_ids().filter(|member| *member != peers.local.member) {
-        if transfer_blocker(raft, log, peers, member).await.is_none() {
+        if transfer_blocker(raft, peers, member).await.is_none() {
             // This fails only if the replica has stopped.
             let _ = start_transfer(raft, peers, member).await;
             return;

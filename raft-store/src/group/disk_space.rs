@@ -26,7 +26,6 @@ use bytes::Bytes;
 use flotilla_types::PerformanceHints;
 use flotilla_types::{EngineError, MemberId, NodeId, StateMachine};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Group;
@@ -345,19 +344,11 @@ impl<M: StateMachine> Group<M> {
         T: Send + 'static,
         F: Future<Output = Result<T, StoreError>> + Send + 'static,
     {
-        let (mut sender, receiver) = oneshot::channel();
         let work = Box::pin(work(self.clone()));
-        if !self.inner.spawner.token().is_cancelled() {
-            self.inner.spawner.spawn(async move {
-                tokio::select! {
-                    biased;
-                    () = sender.closed() => {}
-                    result = work => drop(sender.send(result)),
-                }
-            });
-            if let Ok(result) = receiver.await {
-                return result;
-            }
+        if !self.inner.spawner.token().is_cancelled()
+            && let Some(result) = self.inner.spawner.run(work).await
+        {
+            return result;
         }
         Err(StoreError::Stopped { replica: self.id(), reason: self.stop_reason() })
     }

@@ -9,7 +9,6 @@
 //! Safety does not depend on the diagnosis. The election is the same as in a leader transfer: it bypasses the
 //! leader lease, but the usual voting rules apply.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::net::is_connection_refused;
@@ -22,7 +21,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::ids::Peer;
-use crate::log::replica_log::ReplicaLog;
 use crate::raft_types::{C, LogId, Raft};
 use crate::transport::handler::LastContact;
 use crate::transport::peer_client::{PeerClients, Traffic};
@@ -39,7 +37,6 @@ const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// replica stops.
 pub(crate) async fn run(
     raft: Raft,
-    log: Arc<ReplicaLog>,
     peers: PeerClients,
     leader_contact: LastContact,
     mut closed_streams: watch::Receiver<u64>,
@@ -57,7 +54,7 @@ pub(crate) async fn run(
         {
             continue;
         }
-        let rank = election_rank(&log, &peers, &metrics, leader).await;
+        let rank = election_rank(&peers, &metrics, leader).await;
         // A changed vote means that another voter is campaigning or has already won.
         let vote = metrics.vote;
         if timeout(ELECTION_STAGGER * rank, server_metrics.wait_until(|current| current.vote != vote))
@@ -100,12 +97,7 @@ async fn is_leader_down(peers: &PeerClients, leader: MemberId, peer: &Peer, term
 /// Returns how many reachable voters should campaign before this one, because their logs are more up to date.
 /// The tie-break depends on the gid, so that the dead node's groups do not all elect leaders on the same
 /// node.
-async fn election_rank(
-    log: &ReplicaLog,
-    peers: &PeerClients,
-    server_metrics: &RaftServerMetrics<C>,
-    leader: MemberId,
-) -> u32 {
+async fn election_rank(peers: &PeerClients, server_metrics: &RaftServerMetrics<C>, leader: MemberId) -> u32 {
     let voters = voters(server_metrics);
     let local_id = peers.local.member;
     let gid = peers.local.gid.get();
@@ -125,7 +117,7 @@ async fn election_rank(
         })
     });
     let replies = join_all(requests).await;
-    let local_key = (key(log.bounds().last), tie_break(local_id));
+    let local_key = (key(peers.log.bounds().last), tie_break(local_id));
     let ahead = replies.into_iter().flatten().filter(|other| *other > local_key).count();
     u32::try_from(ahead).unwrap_or(u32::MAX)
 }

@@ -16,7 +16,7 @@ use super::{Group, log_reversion};
 use crate::code_probe;
 use crate::error::MembershipError;
 use crate::ids::Peer;
-use crate::log::replica_log::{ReplicaLog, next_index};
+use crate::log::replica_log::next_index;
 use crate::raft_types::{C, Raft};
 use crate::transport::peer_client::PeerClients;
 use crate::transport::snapshot::RESUME_TIMEOUT;
@@ -100,7 +100,7 @@ impl<M: StateMachine> Group<M> {
         self.inner.peers.wake(self.raft()).await;
         let change = ChangeMembers::ReplaceAllVoters(voters);
         let changed = self.raft().change_membership(change, false).await.map(drop).map_err(membership_error);
-        changed.inspect(|()| self.inner.faults.hit(code_probe::REPLICA_REPLACED))
+        changed.inspect(|()| self.inner.peers.faults.hit(code_probe::REPLICA_REPLACED))
     }
 
     /// Removes learners from the group.
@@ -199,8 +199,7 @@ impl<M: StateMachine> Group<M> {
         if member == self.id().member {
             return Ok(true);
         }
-        if let Some(reason) = transfer_blocker(self.raft(), &self.inner.log, &self.inner.peers, member).await
-        {
+        if let Some(reason) = transfer_blocker(self.raft(), &self.inner.peers, member).await {
             let message = format!("cannot transfer leadership to member {member}: {reason}");
             return Err(MembershipError::Refused(message));
         }
@@ -216,7 +215,7 @@ impl<M: StateMachine> Group<M> {
             Err(_) => false,
         };
         if transferred {
-            self.inner.faults.hit(code_probe::LEADER_TRANSFERRED);
+            self.inner.peers.faults.hit(code_probe::LEADER_TRANSFERRED);
         }
         Ok(transferred)
     }
@@ -304,14 +303,9 @@ pub(super) async fn start_transfer(
 ///
 /// The member is queried directly. Its match index is not reliable, because it may since have restarted from
 /// an old copy of its disk.
-pub(super) async fn transfer_blocker(
-    raft: &Raft,
-    log: &ReplicaLog,
-    peers: &PeerClients,
-    member: MemberId,
-) -> Option<String> {
+pub(super) async fn transfer_blocker(raft: &Raft, peers: &PeerClients, member: MemberId) -> Option<String> {
     let metrics = raft.metrics().borrow_watched().clone();
-    let local_next = next_index(&log.bounds().last);
+    let local_next = next_index(&peers.log.bounds().last);
     let Some(peer) = Members::from_metrics(&metrics).voters.remove(&member) else {
         return Some("it is not a voter".to_owned());
     };

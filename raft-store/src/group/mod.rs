@@ -29,7 +29,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Spawner;
-use flotilla_env::failpoints::Failpoints;
 use flotilla_types::StateMachine;
 use flotilla_types::cluster_version::FIRST;
 use openraft::Instant;
@@ -46,7 +45,7 @@ use crate::state::engine::CachePolicy;
 use crate::state::meter::{Execution, MeteredReader};
 use crate::state::view::{FailureKind, Replica};
 use crate::store::{ReplicaClaim, Store};
-use crate::transport::clock_skew::{PeerClocks, SkewStatus};
+use crate::transport::clock_skew::SkewStatus;
 use crate::transport::handler::GroupHandler;
 use crate::transport::peer_client::PeerClients;
 
@@ -116,12 +115,10 @@ pub(crate) struct GroupInner<M: StateMachine> {
     proposals: ProposalQueue<M>,
     reads: ReadQueue,
     handler: Arc<GroupHandler>,
-    clocks: Arc<PeerClocks>,
     raft_state: watch::Receiver<RaftState>,
     role: watch::Receiver<RaftState>,
     stop_reason: watch::Receiver<Option<String>>,
     spawner: Spawner,
-    faults: Failpoints,
     store: Arc<Store>,
     claim: Mutex<Option<ReplicaClaim>>,
     /// The last known size of the data database, which a stalled replica does not ask for.
@@ -329,7 +326,7 @@ impl<M: StateMachine> Group<M> {
             return now_ms;
         }
         let timeout = Duration::from_millis(self.inner.timings.election_ms_max);
-        tokio::time::timeout(timeout, self.inner.clocks.wait_until(try_timestamp)).await.unwrap_or(0)
+        tokio::time::timeout(timeout, self.inner.peers.clocks.wait_until(try_timestamp)).await.unwrap_or(0)
     }
 
     /// Returns the leader if there is recent evidence that it is alive: this replica if a quorum has recently

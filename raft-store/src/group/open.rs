@@ -60,15 +60,14 @@ impl<M: StateMachine> Group<M> {
         limits.snapshot_log_bytes = limits.snapshot_log_bytes.min(store.snapshot_log_bytes_max as u64);
         let config = Arc::new(raft_config(id.to_string(), &timings)?);
         let claim = store.claim(id)?;
-        let faults = env.failpoints.clone();
+        let faults = &env.failpoints;
         let (log, replica) =
-            open_storage::<M>(id, machine_options, store, limits.entry_cache_bytes_max, &faults).await?;
+            open_storage::<M>(id, machine_options, store, limits.entry_cache_bytes_max, faults).await?;
         if let Some(forced) = forced {
             super::force::force_membership(id, &log, forced).await?;
         }
         let applied_at_open = replica.view.read().applied.last;
         let peers = new_peer_clients(id, log.clone(), store, env, &timings);
-        let clocks = peers.clocks.clone();
         let memory = store.memory().pool(Share::Applies).clone();
         let raft =
             start_raft(config, peers.clone(), log.clone(), replica.clone(), env.random.next_u64(), memory)
@@ -139,12 +138,10 @@ impl<M: StateMachine> Group<M> {
             proposals,
             reads,
             handler,
-            clocks,
             raft_state,
             role,
             stop_reason,
             spawner,
-            faults,
             store,
             claim,
         };
@@ -208,12 +205,10 @@ fn new_peer_clients(
 /// corrupt snapshots.
 fn spawn_peer_tasks(handler: &Arc<GroupHandler>, env: &Environment, spawner: &Spawner) {
     let GroupHandler { raft, peers, .. } = &**handler;
-    let log = &peers.log;
     spawner.spawn(log_reversion::run(raft.clone(), peers.clone()));
     spawner.spawn(corrupt_snapshot::run(
         raft.clone(),
         handler.replica.clone(),
-        log.clone(),
         peers.clone(),
         handler.stop.clone(),
     ));
@@ -222,7 +217,6 @@ fn spawn_peer_tasks(handler: &Arc<GroupHandler>, env: &Environment, spawner: &Sp
     spawner.spawn(ticks::run(handler.clone(), env.random.clone()));
     spawner.spawn(fast_failover::run(
         raft.clone(),
-        log.clone(),
         peers.clone(),
         handler.leader_contact.clone(),
         handler.closed_streams.subscribe(),

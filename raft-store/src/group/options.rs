@@ -149,7 +149,7 @@ pub struct GroupLimits {
     /// The maximum number of queued proposals.
     pub queue_proposals_max: usize,
     /// The maximum total size of the proposals that are queued or in flight. All groups of a node together
-    /// may have twice as much.
+    /// are also limited by its share of memory for proposals.
     pub queue_bytes_max: usize,
     /// The maximum number of queued reads.
     pub queue_reads_max: usize,

@@ -327,7 +327,7 @@ impl<M: StateMachine> Group<M> {
                     is_voter: membership.voter_ids().any(|voter| voter == member),
                     silent_for: silent_for.filter(|silence| *silence >= silence_min),
                     answered_ago,
-                    clock_skew: self.inner.clocks.skew_of(member, self.inner.store.clock_ms()),
+                    clock_skew: self.inner.peers.clocks.skew_of(member, self.inner.store.clock_ms()),
                 }
             })
             .collect()

@@ -25,7 +25,7 @@ use crate::blocking::blocking;
 use crate::files::{FileSystem, OpenMode, OsFileSystem};
 use crate::open_files::OpenFilesShare;
 use crate::rocks::{
-    common_options, limit_background_jobs, open_with_retry, rocks_error_to_io, to_rocks_batch,
+    common_options, limit_background_jobs, open_with_retry, property, rocks_error_to_io, to_rocks_batch,
 };
 use crate::rocks_counters::RocksCounters;
 
@@ -216,10 +216,6 @@ fn open_db(options: &Options, dir: &Path) -> io::Result<DB> {
 
 fn closed() -> io::Error {
     io::Error::other("the Raft log could not be reopened")
-}
-
-fn property(db: &DB, name: &str) -> u64 {
-    db.property_int_value(name).ok().flatten().unwrap_or(0)
 }
 
 /// Returns the sequence number of the last batch in `db`.

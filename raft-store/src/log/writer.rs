@@ -149,7 +149,7 @@ struct OpQueue {
 struct BatchWriter {
     engine: Arc<dyn LogEngine>,
     space: Arc<DiskSpace>,
-    marker: Option<SyncMarker>,
+    marker: SyncMarker,
     /// The sequence number of the last batch written.
     sequence: u64,
     poison: Option<(io::ErrorKind, String)>,
@@ -167,7 +167,7 @@ impl LogWriter {
     /// Fails if the writer thread cannot be spawned.
     pub fn start(
         engine: Arc<dyn LogEngine>,
-        marker: Option<SyncMarker>,
+        marker: SyncMarker,
         sequence: u64,
         mode: LogWriterMode,
         disk: &Arc<dyn Disk>,
@@ -321,9 +321,7 @@ impl LogWriter {
         }
         // In task mode, operations may still be queued. The thread empties the queue before it exits.
         self.shared.drain();
-        if let Some(marker) = &self.shared.batch_writer.lock().marker
-            && let Err(error) = marker.sync()
-        {
+        if let Err(error) = self.shared.batch_writer.lock().marker.sync() {
             tracing::warn!(
                 %error,
                 "cannot fsync the Raft log's sync marker on close; the log itself is durable"
@@ -535,7 +533,7 @@ impl BatchWriter {
     fn write_synced(&self, batch: WriteBatch) -> io::Result<()> {
         let (written, elapsed) = self.metrics.time_log_write(|| {
             self.engine.write(batch)?;
-            self.marker.as_ref().map_or(Ok(()), |marker| marker.write(self.sequence))
+            self.marker.write(self.sequence)
         });
         if elapsed >= SLOW_FSYNC {
             let seconds = elapsed.as_secs_f64();

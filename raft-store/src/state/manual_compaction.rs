@@ -28,7 +28,7 @@ use rustix::process::{Resource, getrlimit};
 use tokio::sync::oneshot;
 
 use super::shared_resources::SharedResources;
-use crate::rocks::{full_compaction_options, rocks_error_context};
+use crate::rocks::{full_compaction_options, property, rocks_error_context};
 
 /// A slice covers about this much of the last level.
 pub(crate) const SLICE_BYTES: u64 = 256 * 1024 * 1024;
@@ -229,14 +229,14 @@ impl ManualCompactor {
 
     /// Merges all sorted runs, if the seeks justify that and the database is no larger than a slice.
     fn compact_for_seeks(&self) {
-        let property = |name: &str| self.db.property_int_value(name).ok().flatten().unwrap_or(0);
         let files = self.db.live_files().unwrap_or_default();
         // Each SST in L0 is a sorted run, and so is each other level.
         let sst_runs: BTreeSet<_> =
             files.iter().map(|file| (file.level, (file.level == 0).then_some(&file.name))).collect();
-        let has_memtable = property("rocksdb.num-entries-active-mem-table") >= RUN_ENTRIES_MIN;
+        let has_memtable = property(&self.db, "rocksdb.num-entries-active-mem-table") >= RUN_ENTRIES_MIN;
         let extra_runs = (sst_runs.len() as u64 + u64::from(has_memtable)).saturating_sub(1);
-        let bytes = property("rocksdb.live-sst-files-size") + property("rocksdb.cur-size-all-mem-tables");
+        let bytes = property(&self.db, "rocksdb.live-sst-files-size")
+            + property(&self.db, "rocksdb.cur-size-all-mem-tables");
         let has_space = *self.headroom_bytes.lock() >= HEADROOM_BYTES_MIN;
         if extra_runs > 0 && bytes <= SLICE_BYTES && has_space {
             if self.seeks.load(Ordering::Relaxed) as u64 * extra_runs * BYTES_PER_SEEK < bytes {
@@ -252,7 +252,7 @@ impl ManualCompactor {
     fn compact_slice(&self, start: &[u8]) -> SliceResult {
         let files = || self.db.live_files().unwrap_or_default();
         let names = || files().into_iter().map(|file| file.name).collect::<Vec<_>>();
-        let errors = || self.db.property_int_value("rocksdb.background-errors").ok().flatten().unwrap_or(0);
+        let errors = || property(&self.db, "rocksdb.background-errors");
         let names_before = names();
         let errors_before = errors();
         let end = slice_end(files(), start, SLICE_BYTES);

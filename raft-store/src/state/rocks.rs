@@ -29,7 +29,7 @@ use crate::blocking::blocking;
 use crate::disk_reads::DiskReads;
 use crate::log::sideload::SideloadDir;
 use crate::open_files::OpenFilesShare;
-use crate::rocks::{open_with_retry, rocks_error_context, size_bytes, to_rocks_batch};
+use crate::rocks::{open_with_retry, property, rocks_error_context, size_bytes, to_rocks_batch};
 use crate::rocks_counters::RocksCounters;
 
 /// The write cache limit during a bulk load. Bulk-loaded keys are not overwritten soon, so caching more of
@@ -185,7 +185,7 @@ impl CachedDb {
 
     /// Returns the size of the memtables that are not flushed yet. May block on the disk.
     pub fn memtable_bytes(&self) -> usize {
-        self.db.property_int_value("rocksdb.cur-size-all-mem-tables").ok().flatten().unwrap_or(0) as usize
+        property(&self.db, "rocksdb.cur-size-all-mem-tables") as usize
     }
 
     /// Writes back the immutable generation, and returns whether there was one. A failure is recorded, and

@@ -8,7 +8,7 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, Options, WriteBufferManager,
 };
 
-use crate::rocks::common_options;
+use crate::rocks::{common_options, property};
 
 /// The size of a memtable, if the node's budget allows it.
 pub(super) const WRITE_BUFFER_BYTES: usize = 32 * 1024 * 1024;
@@ -117,10 +117,9 @@ pub(crate) fn defer_compaction(db: &DB, memtable_bytes: usize, defer: bool) -> R
 
 /// Returns whether a write would stall until flushes or compactions have caught up.
 pub(crate) fn is_write_stopped(db: &DB, bulk_loading: bool) -> bool {
-    let property = |name: &str| db.property_int_value(name).ok().flatten().unwrap_or(0);
-    let is_stopped = property("rocksdb.is-write-stopped") == 1;
+    let is_stopped = property(db, "rocksdb.is-write-stopped") == 1;
     // After a background error the stall never ends. Let the write proceed, so that it reports the error.
-    if !is_stopped && !bulk_loading || property("rocksdb.background-errors") > 0 {
+    if !is_stopped && !bulk_loading || property(db, "rocksdb.background-errors") > 0 {
         return false;
     }
     if is_stopped {
@@ -128,6 +127,7 @@ pub(crate) fn is_write_stopped(db: &DB, bulk_loading: bool) -> bool {
     }
     // RocksDB also stalls inside `write()` when the last memtable fills up or writes are delayed. A bulk load
     // would always hit this, so report the stall early and let it wait before it takes the view lock.
-    let immutable_memtables = property("rocksdb.num-immutable-mem-table");
-    immutable_memtables + 1 >= WRITE_BUFFERS_MAX as u64 || property("rocksdb.actual-delayed-write-rate") > 0
+    let immutable_memtables = property(db, "rocksdb.num-immutable-mem-table");
+    immutable_memtables + 1 >= WRITE_BUFFERS_MAX as u64
+        || property(db, "rocksdb.actual-delayed-write-rate") > 0
 }
