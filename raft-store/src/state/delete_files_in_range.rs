@@ -91,7 +91,6 @@ mod tests {
     use flotilla_types::{Engine, Reader, WriteBatch};
 
     use super::*;
-    use crate::log::sideload::SideloadDir;
     use crate::state::engine::{DataEngine, EngineHints};
     use crate::state::rocks::RocksDataEngine;
     use crate::state::shared_resources::SharedResources;
@@ -99,8 +98,7 @@ mod tests {
     const GARBAGE_RANGES: [(Bytes, Bytes); 1] = [(Bytes::from_static(b"c"), Bytes::from_static(b"i"))];
 
     fn open(dir: &Path) -> RocksDataEngine {
-        RocksDataEngine::open(dir, &SharedResources::new(1 << 20, 64 << 20), &SideloadDir::default())
-            .expect("open")
+        RocksDataEngine::open_for_test(dir, &SharedResources::new(1 << 20, 64 << 20))
     }
 
     /// Opens a database with four SSTs: one that straddles the start of the garbage range, two inside it, and

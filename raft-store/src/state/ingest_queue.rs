@@ -182,7 +182,6 @@ mod tests {
     use flotilla_types::{Engine, WriteBatch};
 
     use super::*;
-    use crate::log::sideload::SideloadDir;
     use crate::state::engine::{DataEngine, EngineHints};
     use crate::state::rocks::RocksDataEngine;
     use crate::state::shared_resources::SharedResources;
@@ -192,7 +191,7 @@ mod tests {
     }
 
     fn open(dir: &Path) -> RocksDataEngine {
-        RocksDataEngine::open(dir, &memory(), &SideloadDir::default()).expect("open")
+        RocksDataEngine::open_for_test(dir, &memory())
     }
 
     fn ingest_one(data: &RocksDataEngine, key: &str) {

@@ -73,7 +73,6 @@ mod tests {
     use flotilla_types::{Engine, WriteBatch};
 
     use super::*;
-    use crate::log::sideload::SideloadDir;
     use crate::state::engine::{DataEngine, EngineHints};
     use crate::state::rocks::RocksDataEngine;
     use crate::state::shared_resources::SharedResources;
@@ -91,7 +90,7 @@ mod tests {
     fn inline_scan_returns_all_rows_of_its_snapshot_or_fails() {
         let dir = tempfile::tempdir().unwrap();
         let shared = SharedResources::new(8 << 20, 64 << 20);
-        let data = RocksDataEngine::open(dir.path(), &shared, &SideloadDir::default()).unwrap();
+        let data = RocksDataEngine::open_for_test(dir.path(), &shared);
         let put = |key: &'static str, bytes: usize| {
             let mut batch = WriteBatch::default();
             batch.put(key, vec![7_u8; bytes]);

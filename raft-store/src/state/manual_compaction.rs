@@ -391,10 +391,8 @@ mod tests {
 
     use super::*;
 
-    use crate::log::sideload::SideloadDir;
     use crate::state::engine::{DataEngine, EngineHints};
     use crate::state::rocks::RocksDataEngine;
-    use crate::state::shared_resources::SharedResources;
     use crate::test_machine::incompressible_bytes;
 
     /// How far a manual compaction has progressed.
@@ -408,7 +406,7 @@ mod tests {
     fn close_early(stage: CompactionStage) {
         let dir = tempfile::tempdir().expect("temporary directory");
         let memory = SharedResources::new(1 << 20, 64 << 20);
-        let data = RocksDataEngine::open(dir.path(), &memory, &SideloadDir::default()).expect("open");
+        let data = RocksDataEngine::open_for_test(dir.path(), &memory);
         for n in 0..400u64 {
             let mut batch = WriteBatch::default();
             batch.put(format!("dead-{n}").into_bytes(), incompressible_bytes(n, 100_000));
@@ -425,7 +423,7 @@ mod tests {
         data.compact_deleted(vec![(start, end)], Box::new(|| ()));
         drop(data);
         drop(guard);
-        let data = RocksDataEngine::open(dir.path(), &memory, &SideloadDir::default()).expect("open again");
+        let data = RocksDataEngine::open_for_test(dir.path(), &memory);
         assert_eq!(data.snapshot().scan(b"", b"").count(), 400);
     }
 
@@ -469,7 +467,7 @@ mod tests {
         memory.open_databases.store(1 << 30, std::sync::atomic::Ordering::Relaxed);
         let threshold = small_sst_threshold(1 << 30);
         assert_eq!(threshold, *SMALL_SST_THRESHOLD_RANGE.start());
-        let data = RocksDataEngine::open(dir.path(), &memory, &SideloadDir::default()).expect("open");
+        let data = RocksDataEngine::open_for_test(dir.path(), &memory);
         let sst_count = || {
             let files = std::fs::read_dir(dir.path()).expect("list").flatten();
             files.filter(|file| file.file_name().to_string_lossy().ends_with(".sst")).count()

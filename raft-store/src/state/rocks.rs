@@ -570,6 +570,14 @@ impl Reader for FailedReader {
 }
 
 #[cfg(test)]
+impl RocksDataEngine {
+    /// Opens a database that has no log to link SSTs from.
+    pub fn open_for_test(dir: &Path, shared: &SharedResources) -> Self {
+        Self::open(dir, shared, &SideloadDir::default()).expect("open a data database")
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
@@ -647,7 +655,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let shared = SharedResources::new(1 << 20, 4 << 20);
             let db_path = dir.path().join("db");
-            let open = || RocksDataEngine::open(&db_path, &shared, &SideloadDir::default()).unwrap();
+            let open = || RocksDataEngine::open_for_test(&db_path, &shared);
             let mut data = open();
             let mut model = Model::new();
             for (at, step) in steps.into_iter().enumerate() {
@@ -690,7 +698,7 @@ mod tests {
     fn overwritten_keys_reach_rocksdb_once() {
         let dir = tempfile::tempdir().unwrap();
         let shared = SharedResources::new(1 << 20, 64 << 20);
-        let data = RocksDataEngine::open(dir.path(), &shared, &SideloadDir::default()).unwrap();
+        let data = RocksDataEngine::open_for_test(dir.path(), &shared);
         let mut model = Model::new();
         for iteration in 0..20_000u16 {
             data.write(batch(&[(3, Some(iteration % 100)), (4, Some(5))], &mut model)).unwrap();
@@ -704,12 +712,7 @@ mod tests {
     #[test]
     fn flushed_generation_is_readable_until_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        let data = RocksDataEngine::open(
-            dir.path(),
-            &SharedResources::new(1 << 20, 64 << 20),
-            &SideloadDir::default(),
-        )
-        .unwrap();
+        let data = RocksDataEngine::open_for_test(dir.path(), &SharedResources::new(1 << 20, 64 << 20));
         let mut model = Model::new();
         let cached = |at: u8| data.cached_db.cache.read().get(&key(at)).cloned();
         data.write(batch(&[(3, Some(7)), (4, None)], &mut model)).unwrap();
@@ -729,7 +732,7 @@ mod tests {
     fn nearly_full_map_rotates_below_byte_limit() {
         let dir = tempfile::tempdir().unwrap();
         let shared = SharedResources::new(1 << 20, 64 << 20);
-        let data = RocksDataEngine::open(dir.path(), &shared, &SideloadDir::default()).unwrap();
+        let data = RocksDataEngine::open_for_test(dir.path(), &shared);
         for key in 0..10_000u32 {
             let mut batch = WriteBatch::default();
             batch.put(key.to_be_bytes().to_vec(), vec![7]);
@@ -743,7 +746,7 @@ mod tests {
     fn read_snapshot_is_unprepared_while_drain_is_slow() {
         let dir = tempfile::tempdir().unwrap();
         let shared = SharedResources::new(1 << 20, 64 << 20);
-        let data = RocksDataEngine::open(dir.path(), &shared, &SideloadDir::default()).unwrap();
+        let data = RocksDataEngine::open_for_test(dir.path(), &shared);
         let many: Vec<_> = (0..20).map(|key| (key, Some(20_000))).collect();
         data.write(batch(&many, &mut Model::new())).unwrap();
         assert!(!data.is_read_snapshot_prepared());
@@ -758,9 +761,8 @@ mod tests {
     fn hung_database_does_not_keep_the_others_waiting_for_memory() {
         let dir = tempfile::tempdir().unwrap();
         let shared = SharedResources::new(1 << 20, 4 << 20);
-        let [hung, healthy] = ["hung", "healthy"].map(|name| {
-            RocksDataEngine::open(&dir.path().join(name), &shared, &SideloadDir::default()).unwrap()
-        });
+        let [hung, healthy] =
+            ["hung", "healthy"].map(|name| RocksDataEngine::open_for_test(&dir.path().join(name), &shared));
         let _hang = hung.cached_db.writeback_lock.lock();
         for (data, bytes) in [(&hung, 1 << 20), (&healthy, 5 << 20)] {
             let mut batch = WriteBatch::default();
@@ -775,12 +777,7 @@ mod tests {
     #[test]
     fn bulk_loading_shrinks_write_cache() {
         let dir = tempfile::tempdir().unwrap();
-        let data = RocksDataEngine::open(
-            dir.path(),
-            &SharedResources::new(1 << 20, 64 << 20),
-            &SideloadDir::default(),
-        )
-        .unwrap();
+        let data = RocksDataEngine::open_for_test(dir.path(), &SharedResources::new(1 << 20, 64 << 20));
         data.set_bulk_loading(true);
         for iteration in 0..600u32 {
             let mut batch = WriteBatch::default();
@@ -797,10 +794,7 @@ mod tests {
         let shared = SharedResources::new(1 << 20, 128 << 20);
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(shared.write_cache_bytes_max(), 16 << 20);
-        let open = |name: usize| {
-            RocksDataEngine::open(&dir.path().join(name.to_string()), &shared, &SideloadDir::default())
-                .unwrap()
-        };
+        let open = |name: usize| RocksDataEngine::open_for_test(&dir.path().join(name.to_string()), &shared);
         let databases: Vec<RocksDataEngine> = (0..4).map(open).collect();
         assert_eq!(shared.write_cache_bytes_max(), 4 << 20);
         for iteration in 0..4000u32 {

@@ -9,11 +9,7 @@ use flotilla_raft_store::{Disk, GroupLimits, MembershipError, ProposeError, Read
 use flotilla_types::{MemberId, NodeId};
 
 use crate::common::disk::HookedDisk;
-use crate::common::{Cluster, TEST_TIMEOUT, eventually};
-
-fn value(bytes: &'static [u8]) -> QueryResponse {
-    QueryResponse::Value(Some(bytes.into()))
-}
+use crate::common::{Cluster, TEST_TIMEOUT, eventually, found};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_are_readable_and_followers_return_leader_hint() {
@@ -21,7 +17,7 @@ async fn writes_are_readable_and_followers_return_leader_hint() {
     assert!(round_trips(&command(APPEND, "a", "1")));
     assert_eq!(cluster.propose(command(APPEND, "a", "1")).await.applied, 1);
     assert_eq!(cluster.propose(command(APPEND, "a", "2")).await.bytes, 2);
-    assert_eq!(cluster.read(Query::Get("a")).await, value(b"12"));
+    assert_eq!(cluster.read(Query::Get("a")).await, found("12"));
     let leader = cluster.leader().await;
     let leader_hint = Some((MemberId(leader.n), leader.peer()));
     for node in cluster.nodes.values().filter(|node| node.n != leader.n) {
@@ -31,12 +27,12 @@ async fn writes_are_readable_and_followers_return_leader_hint() {
         let refused = node.group.read(Query::Get("a")).await;
         assert_eq!(refused, Err(ReadError::NotLeader { leader: leader_hint.clone() }));
         cluster.wait_caught_up(node.n, leader.n).await;
-        assert_eq!(node.group.read_local(Query::Get("a")), Ok(value(b"12")));
+        assert_eq!(node.group.read_local(Query::Get("a")), Ok(found("12")));
     }
     let batch = vec![command(APPEND, "b", "1"), command(APPEND, "b", "2"), command(APPEND, "b", "3")];
     let responses = leader.group.propose_many(batch).await.expect("a batch");
     assert_eq!(responses.iter().map(|response| response.bytes).collect::<Vec<_>>(), [1, 2, 3]);
-    assert_eq!(leader.group.read(Query::Get("b")).await, Ok(value(b"123")));
+    assert_eq!(leader.group.read(Query::Get("b")).await, Ok(found("123")));
     cluster.stop().await;
 }
 
@@ -78,7 +74,7 @@ async fn concurrent_proposals_share_log_entries() {
     for client in clients.collect::<Vec<_>>() {
         client.await.expect("a client");
     }
-    assert_eq!(cluster.read(Query::Get("key-7")).await, value(b"xxxxxxxxxxxxxxxxxxxx"));
+    assert_eq!(cluster.read(Query::Get("key-7")).await, found("xxxxxxxxxxxxxxxxxxxx"));
     let entries = group.status().last_log.expect("entries") - before;
     assert!(entries < 64 * 20 / 2, "{entries} entries for {} writes", 64 * 20);
     drop(group);
@@ -143,12 +139,12 @@ async fn killed_leader_is_replaced_and_catches_up() {
     let first = cluster.leader().await.n;
     cluster.kill(first).await;
     cluster.propose(command(APPEND, "a", "2")).await;
-    assert_eq!(cluster.read(Query::Get("a")).await, value(b"12"));
+    assert_eq!(cluster.read(Query::Get("a")).await, found("12"));
     cluster.start_node(first).await;
     cluster.propose(command(APPEND, "a", "3")).await;
     let leader = cluster.leader().await.n;
     cluster.wait_caught_up(first, leader).await;
-    assert_eq!(cluster.nodes[&first].group.read_local(Query::Get("a")), Ok(value(b"123")));
+    assert_eq!(cluster.nodes[&first].group.read_local(Query::Get("a")), Ok(found("123")));
     cluster.stop().await;
 }
 
@@ -159,12 +155,7 @@ async fn full_cluster_restart_keeps_all_writes() {
         cluster.propose(command(APPEND, "a", "x")).await;
         cluster.propose(command(PUT, &format!("key-{n}"), vec![n; 1000])).await;
     }
-    for n in 1..=3 {
-        cluster.kill(n).await;
-    }
-    for n in 1..=3 {
-        cluster.start_node(n).await;
-    }
+    cluster.restart().await;
     assert_eq!(cluster.read(Query::Count("key-")).await, QueryResponse::Count(50));
     assert_eq!(cluster.propose(command(APPEND, "a", "x")).await.bytes, 51);
     cluster.stop().await;

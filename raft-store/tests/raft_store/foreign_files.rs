@@ -3,17 +3,11 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::Arc;
 
-use flotilla_env::Environment;
-use flotilla_raft_store::{Disk, GroupLimits, RocksDisk, RocksOptions, Store, StoreError, StoreOptions};
-use flotilla_types::{NodeId, WriteBatch};
+use flotilla_raft_store::{Disk, GroupLimits, RocksDisk, RocksOptions, StoreError};
+use flotilla_types::WriteBatch;
 
-use crate::common::{CLUSTER, replica, start_single_node};
-
-fn open(dir: &Path) -> Result<Arc<Store>, StoreError> {
-    Store::open(StoreOptions::new(dir, CLUSTER, NodeId(1)), &Environment::real())
-}
+use crate::common::{open_store, replica_dir, start_single_node};
 
 fn write(path: &Path) {
     fs::create_dir_all(path.parent().expect("a parent")).expect("create");
@@ -21,7 +15,7 @@ fn write(path: &Path) {
 }
 
 fn assert_refused_and_unchanged(dir: &Path, file: &Path) {
-    let error = open(dir).expect_err("a foreign directory");
+    let error = open_store(dir).expect_err("a foreign directory");
     assert!(matches!(error, StoreError::NotEmpty { .. }), "{}: {error}", file.display());
     assert_eq!(fs::read_to_string(file).expect("the file is still there"), "precious");
     assert_eq!(fs::read_dir(dir).expect("list").count(), 1, "the store left a file behind");
@@ -48,13 +42,13 @@ fn fresh_mount_and_interrupted_creation_are_accepted() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let kept = ["lost+found/#12", ".snapshot/daily"].map(|name| dir.path().join(name));
     kept.iter().for_each(|path| write(path));
-    drop(open(dir.path()).expect("a fresh mount"));
+    drop(open_store(dir.path()).expect("a fresh mount"));
     assert!(!dir.path().join("flotilla-creating").exists());
 
     // Go back to just before the identity was written.
     fs::remove_dir(dir.path().join("data")).expect("remove");
     fs::rename(dir.path().join("identity"), dir.path().join("flotilla-creating")).expect("rename");
-    drop(open(dir.path()).expect("the creation starts over"));
+    drop(open_store(dir.path()).expect("the creation starts over"));
     assert!(kept.iter().all(|path| path.exists()));
 }
 
@@ -62,13 +56,13 @@ fn fresh_mount_and_interrupted_creation_are_accepted() {
 async fn operators_copies_inside_the_data_directory_survive_a_restart() {
     let dir = tempfile::tempdir().expect("temporary directory");
     start_single_node(dir.path(), &GroupLimits::default()).await.stop().await;
-    let replica_dir = dir.path().join("data").join(replica(1).to_string());
+    let replica_path = replica_dir(dir.path(), 1);
     let kept = [
-        replica_dir.join("db-1.bak/CURRENT"),
-        replica_dir.join("snapshot-5-1.bak/CURRENT"),
+        replica_path.join("db-1.bak/CURRENT"),
+        replica_path.join("snapshot-5-1.bak/CURRENT"),
         dir.path().join("log/tables/notes.txt"),
     ];
-    let leftover = replica_dir.join("db-7/CURRENT");
+    let leftover = replica_path.join("db-7/CURRENT");
     kept.iter().chain([&leftover]).for_each(|path| write(path));
     start_single_node(dir.path(), &GroupLimits::default()).await.stop().await;
     assert!(!leftover.exists(), "the store cleans up after itself");

@@ -69,12 +69,7 @@ async fn reaches_raft(node: &Node, request: pb::AppendRequest) -> bool {
 }
 
 async fn restart_and_write(cluster: &mut Cluster) {
-    for n in 1..=3 {
-        cluster.kill(n).await;
-    }
-    for n in 1..=3 {
-        cluster.start_node(n).await;
-    }
+    cluster.restart().await;
     cluster.propose(command(PUT, "after", "restart")).await;
 }
 

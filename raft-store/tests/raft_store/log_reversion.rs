@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use flotilla_raft_store::GroupLimits;
-use flotilla_raft_store::test_machine::{APPEND, Query, QueryResponse, command};
+use flotilla_raft_store::test_machine::{APPEND, Query, command};
 use flotilla_types::MemberId;
 use tokio::time::{Instant, sleep};
 
-use crate::common::{Cluster, TEST_TIMEOUT, crash_image, eventually};
+use crate::common::{Cluster, TEST_TIMEOUT, crash_image, eventually, found};
 
 /// Does one step of the membership repair that a leader's node performs in production: adds missing members
 /// as learners, and promotes learners that have caught up.
@@ -53,7 +53,7 @@ async fn member_restored_from_old_disk_cannot_lead_and_catches_up() {
     assert!(transferred.is_err(), "leadership was transferred to the reverted member: {transferred:?}");
 
     let started = Instant::now();
-    let all = QueryResponse::Value(Some(format!("1{}", "2".repeat(10)).into()));
+    let all = found(format!("1{}", "2".repeat(10)));
     let is_recovered = || {
         let same = cluster.nodes[&reverted].group.read_local(Query::Get("a")).as_ref() == Ok(&all);
         same && cluster.nodes.values().all(|node| node.group.members().voters.len() == 3)
@@ -107,6 +107,6 @@ async fn leader_killed_right_after_a_write_refuses_a_later_snapshot_without_it()
     let group = &cluster.nodes[&holder].group;
     let reason = tokio::time::timeout(TEST_TIMEOUT, group.stopped()).await.expect("the replica stops");
     assert!(group.has_diverged(), "{reason}");
-    assert_eq!(group.read_local(Query::Get("a")), Ok(QueryResponse::Value(Some("oldlost".into()))));
+    assert_eq!(group.read_local(Query::Get("a")), Ok(found("oldlost")));
     cluster.stop().await;
 }

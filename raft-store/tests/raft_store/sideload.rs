@@ -170,7 +170,7 @@ async fn crash_recovery_reingests_ssts_and_detects_corruption() {
     let corrupt = crash_image(dir.path());
     node.stop().await;
 
-    let restarted = Node::start(1, image.path(), None, &limits()).await;
+    let restarted = Node::start(image.path(), &limits()).await;
     restarted.group.wait_for_leader(TEST_TIMEOUT).await.expect("a leader");
     eventually("all commands are applied", || restarted.group.machine().applied() == 5).await;
     for prefix in ["a/", "b/", "c/"] {

@@ -10,7 +10,10 @@ use flotilla_raft_store::test_machine::{
 use flotilla_raft_store::{Disk, GroupLimits, RocksDisk, RocksOptions};
 use flotilla_types::MemberId;
 
-use crate::common::{Cluster, Node, TEST_TIMEOUT, crash_image, eventually, start_single_node};
+use crate::common::{
+    Cluster, TEST_TIMEOUT, crash_image, eventually, found, replica, replica_dir, restart_single_node,
+    start_single_node,
+};
 
 /// Returns limits that take a snapshot every 20 entries and keep only 5, so that tests exercise snapshots
 /// often.
@@ -106,7 +109,7 @@ async fn large_group_retains_log_for_briefly_offline_member() {
     let offline = leader % 3 + 1;
     cluster.wait_caught_up(offline, leader).await;
     let last_index = cluster.nodes[&offline].group.status().last_log;
-    let dir = cluster.dir(offline).join("data").join(crate::common::replica(offline).to_string());
+    let dir = replica_dir(&cluster.dir(offline), offline);
     let database = || std::fs::read(dir.join("CURRENT")).expect("read CURRENT");
     let before = database();
     cluster.kill(offline).await;
@@ -150,7 +153,7 @@ async fn leader_with_corrupt_snapshot_transfers_leadership() {
     let cluster = filled_cluster_with_spare_node(tiny_limits()).await;
     let corrupt = cluster.leader().await;
     let new = &cluster.nodes[&4];
-    let dir = cluster.dir(corrupt.n).join("data").join(crate::common::replica(corrupt.n).to_string());
+    let dir = replica_dir(&cluster.dir(corrupt.n), corrupt.n);
     let list = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let large = |file: &PathBuf| file.metadata().is_ok_and(|file| file.len() > 500_000);
     let ssts =
@@ -174,20 +177,15 @@ async fn log_is_never_purged_past_flushed_data() {
         if n % 50 == 49 {
             // A crash loses the unflushed data, so the log must still hold every entry after the last flush.
             let image = crash_image(dir.path());
-            let restarted = Node::start(1, image.path(), Some(free_address()), &tiny_limits()).await;
+            let restarted = restart_single_node(image.path(), &tiny_limits()).await;
             restarted.group.wait_for_leader(TEST_TIMEOUT).await.expect("a leader");
-            eventually("the replica is the leader", || restarted.group.is_leader()).await;
             let result = restarted.group.read(Query::Get("a")).await.expect("a read");
-            assert_eq!(result, QueryResponse::Value(Some(vec![b'x'; n as usize + 1].into())));
+            assert_eq!(result, found(vec![b'x'; n as usize + 1]));
             restarted.stop().await;
         }
     }
     assert!(node.group.status().purged > Some(150), "{:?}", node.group.status());
     node.stop().await;
-}
-
-fn free_address() -> String {
-    "127.0.0.1:0".to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -215,9 +213,9 @@ async fn membership_change_replaces_leader_with_learner() {
     cluster.wait_caught_up(4, cluster.leader().await.n).await;
     assert_eq!(cluster.nodes[&4].group.read_local(Query::Count("initial")), Ok(QueryResponse::Count(50)));
     removed_node.group.shutdown().await;
-    removed_node.store.destroy_replica(crate::common::replica(removed)).await.expect("destroy");
+    removed_node.store.destroy_replica(replica(removed)).await.expect("destroy");
     assert_eq!(removed_node.store.replicas().expect("list"), []);
-    assert!(!cluster.dir(removed).join("data").join(crate::common::replica(removed).to_string()).exists());
+    assert!(!replica_dir(&cluster.dir(removed), removed).exists());
     removed_node.stop().await;
     cluster.stop().await;
 }
@@ -292,14 +290,14 @@ async fn range_gc_frees_disk_space_on_idle_node() {
     assert!(before > 500 * VALUE_BYTES as u64, "{before} bytes");
     node.group.propose(command(MARK_GARBAGE, "", "")).await.expect("mark as garbage");
     eventually("the disk space is reclaimed", || bytes() < before / 10).await;
-    assert_eq!(node.group.read(Query::Get("live")).await, Ok(QueryResponse::Value(Some("x".into()))));
+    assert_eq!(node.group.read(Query::Get("live")).await, Ok(found("x")));
     node.stop().await;
 }
 
 /// Counts the keys under `prefix` in the replica's live database, without replaying the Raft log.
 fn keys_on_disk(node_dir: &Path, prefix: &str) -> usize {
-    let replica_dir = node_dir.join("data").join(crate::common::replica(1).to_string());
-    let data = RocksDisk::new(&RocksOptions::default()).open_data(&replica_dir.join("db-1")).expect("open");
+    let replica_path = replica_dir(node_dir, 1);
+    let data = RocksDisk::new(&RocksOptions::default()).open_data(&replica_path.join("db-1")).expect("open");
     let start = format!("k{prefix}").into_bytes();
     data.snapshot().scan(&start, &flotilla_types::engine::prefix_end(&start)).count()
 }
@@ -324,8 +322,7 @@ async fn range_gc_is_not_durable_before_earlier_entries() {
     // The keys must still be on disk, so that entries replayed after the crash read the same values as
     // before.
     assert_eq!(keys_on_disk(image.path(), "dead/"), 6 * 3000);
-    let restarted = Node::start(1, image.path(), Some(free_address()), &GroupLimits::default()).await;
-    eventually("the replica is the leader", || restarted.group.is_leader()).await;
+    let restarted = restart_single_node(image.path(), &GroupLimits::default()).await;
     restarted.group.read(Query::Get("a")).await.expect("a read");
     assert_eq!(restarted.group.machine(), node.group.machine());
     let is_deleted = || restarted.group.read_local(Query::Count("dead/")) == Ok(QueryResponse::Count(0));
@@ -344,12 +341,11 @@ async fn partially_removed_snapshot_is_cleaned_up_on_start() {
     node.group.snapshot_now().await.expect("nothing to do");
     assert!(started.elapsed() < TEST_TIMEOUT, "a snapshot with no new entries must not block");
     node.stop().await;
-    let replica_dir = dir.path().join("data").join(crate::common::replica(1).to_string());
-    let partial = replica_dir.join("snapshot-1-1-1");
+    let replica_path = replica_dir(dir.path(), 1);
+    let partial = replica_path.join("snapshot-1-1-1");
     std::fs::create_dir_all(&partial).expect("create");
     std::fs::write(partial.join("000007.sst"), "half").expect("write");
-    let restarted = Node::start(1, dir.path(), None, &GroupLimits::default()).await;
-    eventually("the replica is the leader", || restarted.group.is_leader()).await;
+    let restarted = restart_single_node(dir.path(), &GroupLimits::default()).await;
     assert!(!partial.exists(), "the partial snapshot is removed");
     assert!(restarted.group.status().snapshot.is_some(), "the complete snapshot is kept");
     restarted.stop().await;

@@ -16,11 +16,10 @@ use flotilla_raft_store::{
 use flotilla_types::{ClusterId, GroupId, MemberId, NodeId, WriteBatch};
 
 use crate::common::disk::HookedDisk;
-use crate::common::{CLUSTER, Node, TEST_TIMEOUT, crash_image, eventually, replica, start_single_node};
-
-fn open(dir: &Path) -> Result<Arc<Store>, StoreError> {
-    Store::open(StoreOptions::new(dir, CLUSTER, NodeId(1)), &Environment::real())
-}
+use crate::common::{
+    CLUSTER, Node, TEST_TIMEOUT, crash_image, eventually, found, open_store, replica, replica_dir,
+    restart_single_node, start_single_node,
+};
 
 /// Returns the directory of a stopped node that has some commands in its log.
 async fn populated_dir() -> tempfile::TempDir {
@@ -36,13 +35,13 @@ async fn populated_dir() -> tempfile::TempDir {
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_whose_live_database_is_missing_keeps_its_other_database() {
     let dir = populated_dir().await;
-    let replica_dir = dir.path().join("data").join(replica(1).to_string());
-    std::fs::rename(replica_dir.join("db-1"), replica_dir.join("db-2")).expect("rename");
-    let store = open(dir.path()).expect("open");
+    let replica_path = replica_dir(dir.path(), 1);
+    std::fs::rename(replica_path.join("db-1"), replica_path.join("db-2")).expect("rename");
+    let store = open_store(dir.path()).expect("open");
     let options = GroupOptions::<TestKv>::new(replica(1), ());
     let error = Group::open(options, &store, &Environment::real()).await.expect_err("the replica is corrupt");
     assert!(error.to_string().contains("db-1 is missing"), "{error}");
-    assert!(replica_dir.join("db-2/CURRENT").exists(), "the only copy of the data was deleted");
+    assert!(replica_path.join("db-2/CURRENT").exists(), "the only copy of the data was deleted");
 }
 
 /// Returns the newest non-empty WAL file of the log database.
@@ -68,9 +67,9 @@ fn flip_bit(path: &Path, at: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_or_foreign_directory_is_refused() {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let store = open(dir.path()).expect("a new directory");
+    let store = open_store(dir.path()).expect("a new directory");
     let identity = *store.identity();
-    let error = open(dir.path()).expect_err("in use");
+    let error = open_store(dir.path()).expect_err("in use");
     assert!(matches!(error, StoreError::Locked { .. }) && error.to_string().contains("LOCK"), "{error}");
     drop(store);
     let other = StoreOptions::new(dir.path(), CLUSTER, NodeId(2));
@@ -78,14 +77,14 @@ async fn locked_or_foreign_directory_is_refused() {
     assert!(error.to_string().contains("node 1") && error.to_string().contains("node 2"), "{error}");
     let other = StoreOptions::new(dir.path(), ClusterId(1), NodeId(1));
     assert!(matches!(Store::open(other, &Environment::real()), Err(StoreError::IdentityMismatch { .. })));
-    assert_eq!(open(dir.path()).expect("the owning node opens it").identity(), &identity);
+    assert_eq!(open_store(dir.path()).expect("the owning node opens it").identity(), &identity);
     std::fs::remove_file(dir.path().join("identity")).expect("remove");
-    let error = open(dir.path()).expect_err("the identity file is missing");
+    let error = open_store(dir.path()).expect_err("the identity file is missing");
     assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
     assert!(error.to_string().contains("empty data directory"), "{error}");
     let file = dir.path().join("file");
     std::fs::write(&file, "x").expect("write");
-    assert!(matches!(open(&file), Err(StoreError::Io { .. })));
+    assert!(matches!(open_store(&file), Err(StoreError::Io { .. })));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -97,7 +96,7 @@ async fn bit_flip_in_wal_is_detected() {
         let image = crash_image(dir.path());
         let copy = image.path().join("log").join(wal.file_name().expect("a name"));
         flip_bit(&copy, size * eighth / 8);
-        let error = open(image.path()).expect_err("the WAL is corrupt");
+        let error = open_store(image.path()).expect_err("the WAL is corrupt");
         assert!(matches!(error, StoreError::LogCorrupted { .. } | StoreError::Corrupt { .. }), "{error}");
     }
 }
@@ -112,13 +111,13 @@ async fn wal_corruption_is_detected_when_sync_marker_lags() {
     }
     node.stop().await;
     std::fs::write(dir.path().join("mark"), &marker).expect("write");
-    open(crash_image(dir.path()).path()).expect("nothing is lost");
+    open_store(crash_image(dir.path()).path()).expect("nothing is lost");
     let wal = newest_wal(dir.path());
     for eighth in 1..7 {
         let image = crash_image(dir.path());
         let copy = image.path().join("log").join(wal.file_name().expect("a name"));
         flip_bit(&copy, file_len(&wal) * eighth / 8);
-        let error = open(image.path()).expect_err("the WAL is corrupt");
+        let error = open_store(image.path()).expect_err("the WAL is corrupt");
         assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
         assert!(error.to_string().contains("empty data directory"), "{error}");
     }
@@ -161,26 +160,21 @@ fn bad_wal_record_is_corruption_unless_last() {
 async fn torn_tail_opens_but_lost_synced_write_is_refused() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let node = start_single_node(dir.path(), &GroupLimits::default()).await;
-    for _ in 0..20 {
-        node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
-    }
+    node.append_times(20).await;
     // After a power loss the sync marker may lag, and the WAL may end in the middle of a record.
     let marker = std::fs::read(dir.path().join("mark")).expect("read the sync marker");
-    for _ in 0..20 {
-        node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
-    }
+    node.append_times(20).await;
     let image = crash_image(dir.path());
     node.stop().await;
     let log = std::fs::File::options().write(true).open(newest_wal(image.path())).expect("open");
     let size = file_len(&newest_wal(image.path()));
     log.set_len(size - 7).expect("truncate");
     assert!(
-        matches!(open(image.path()), Err(StoreError::LogCorrupted { .. })),
+        matches!(open_store(image.path()), Err(StoreError::LogCorrupted { .. })),
         "the sync marker covers the truncated batch"
     );
     std::fs::write(image.path().join("mark"), &marker).expect("write");
-    let restarted = Node::start(1, image.path(), None, &GroupLimits::default()).await;
-    eventually("the replica is the leader", || restarted.group.is_leader()).await;
+    let restarted = restart_single_node(image.path(), &GroupLimits::default()).await;
     let Ok(QueryResponse::Value(Some(value))) = restarted.group.read(Query::Get("a")).await else {
         panic!("no value")
     };
@@ -196,23 +190,18 @@ async fn data_ahead_of_log_triggers_snapshot_on_open() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let limits = GroupLimits { snapshot_entries: 30, ..GroupLimits::default() };
     let node = start_single_node(dir.path(), &limits).await;
-    let write = async |count: usize| {
-        for _ in 0..count {
-            node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
-        }
-    };
-    write(35).await;
+    node.append_times(35).await;
     eventually("there is a snapshot", || node.group.status().snapshot.is_some()).await;
     let short_log_image = crash_image(dir.path());
     // Too few writes to trigger another snapshot on their own.
-    write(5).await;
+    node.append_times(5).await;
     let applied = node.group.status().raft_state.applied;
     node.stop().await;
     std::fs::remove_dir_all(dir.path().join("log")).expect("remove");
     for part in ["log", "mark"] {
         std::fs::rename(short_log_image.path().join(part), dir.path().join(part)).expect("rename");
     }
-    let restarted = Node::start(1, dir.path(), None, &limits).await;
+    let restarted = Node::start(dir.path(), &limits).await;
     eventually("the log is purged up to the applied index", || restarted.group.status().purged >= applied)
         .await;
     eventually("a snapshot covers the applied index", || restarted.group.status().snapshot >= applied).await;
@@ -228,14 +217,11 @@ async fn data_ahead_of_log_triggers_snapshot_on_open() {
 async fn acknowledged_writes_survive_crash() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let node = start_single_node(dir.path(), &GroupLimits::default()).await;
-    for _ in 0..100 {
-        node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
-    }
+    node.append_times(100).await;
     let image = crash_image(dir.path());
-    let restarted = Node::start(1, image.path(), None, &GroupLimits::default()).await;
-    eventually("the replica is the leader", || restarted.group.is_leader()).await;
+    let restarted = restart_single_node(image.path(), &GroupLimits::default()).await;
     let result = restarted.group.read(Query::Get("a")).await;
-    assert_eq!(result, Ok(QueryResponse::Value(Some(vec![b'x'; 100].into()))));
+    assert_eq!(result, Ok(found(vec![b'x'; 100])));
     restarted.stop().await;
     node.stop().await;
 }
@@ -245,28 +231,26 @@ async fn replica_missing_data_or_log_is_refused() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let limits = GroupLimits { snapshot_entries: 10, keep_entries: 1, ..GroupLimits::default() };
     let node = start_single_node(dir.path(), &limits).await;
-    for _ in 0..50 {
-        node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
-    }
+    node.append_times(50).await;
     eventually("the log is purged", || node.group.status().purged > Some(10)).await;
     node.stop().await;
     let image = crash_image(dir.path());
-    std::fs::remove_dir_all(image.path().join("data").join(replica(1).to_string())).expect("remove");
-    let store = open(image.path()).expect("the store");
+    std::fs::remove_dir_all(replica_dir(image.path(), 1)).expect("remove");
+    let store = open_store(image.path()).expect("the store");
     let options = || GroupOptions::<TestKv>::new(replica(1), ());
     let env = Environment::real();
     let error = Group::open(options(), &store, &env).await.expect_err("no data");
     assert!(matches!(error, StoreError::Corrupt { .. }) && error.to_string().contains("g1-i1-m1"), "{error}");
     store.destroy_replica(replica(1)).await.expect("destroy");
     drop(store);
-    let store = open(image.path()).expect("the store");
+    let store = open_store(image.path()).expect("the store");
     assert_eq!(store.replicas().expect("list"), []);
     let error =
         Group::open(options(), &store, &env).await.expect_err("a destroyed replica cannot be recreated");
     assert!(matches!(error, StoreError::Destroyed(id) if id == replica(1)), "{error}");
-    let data = image.path().join("data").join(replica(2).to_string());
+    let data = replica_dir(image.path(), 2);
     std::fs::create_dir_all(&data).expect("create");
-    let current = dir.path().join("data").join(replica(1).to_string()).join("CURRENT");
+    let current = replica_dir(dir.path(), 1).join("CURRENT");
     std::fs::copy(current, data.join("CURRENT")).expect("copy");
     let options = GroupOptions::<TestKv>::new(replica(2), ());
     let error = Group::open(options, &store, &env).await.expect_err("no log");
@@ -299,7 +283,7 @@ async fn groups_sharing_a_log_are_isolated() {
     node.store.destroy_replica(other).await.expect("destroy");
     assert_eq!(node.store.replicas().expect("list"), [replica(1)]);
     let result = node.group.read(Query::Get("a")).await;
-    assert_eq!(result, Ok(QueryResponse::Value(Some(vec![b'1'; 30].into()))));
+    assert_eq!(result, Ok(found(vec![b'1'; 30])));
     node.stop().await;
 }
 
@@ -435,7 +419,7 @@ async fn log_write_without_space_is_repeated_until_it_is_durable() {
         failures.store(2, Ordering::Relaxed);
         node.group.propose(command(APPEND, "a", "1")).await.expect("a write");
         assert_eq!(failures.load(Ordering::Relaxed), 0);
-        assert_eq!(node.group.read(Query::Get("a")).await, Ok(QueryResponse::Value(Some(expected.into()))));
+        assert_eq!(node.group.read(Query::Get("a")).await, Ok(found(expected)));
         node.stop().await;
     }
 
@@ -459,7 +443,7 @@ async fn replica_reopens_in_same_process() {
     let options = GroupOptions::<TestKv>::new(replica(1), ());
     let restarted = Group::open(options, &node.store, &Environment::real()).await.expect("open again");
     eventually("the replica is the leader", || restarted.is_leader()).await;
-    assert_eq!(restarted.read(Query::Get("a")).await, Ok(QueryResponse::Value(Some("1".into()))));
+    assert_eq!(restarted.read(Query::Get("a")).await, Ok(found("1")));
     restarted.shutdown().await;
     drop((restarted, old));
     node.stop().await;

@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotilla_env::Environment;
 use flotilla_env::failpoints::Failpoints;
-use flotilla_raft_store::test_machine::{Command, Query, QueryResponse, Response, TestKv};
+use flotilla_raft_store::test_machine::{APPEND, Command, Query, QueryResponse, Response, TestKv, command};
 use flotilla_raft_store::{
-    Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, RaftServer, RaftTimings, ReplicaId, Store,
+    Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, RaftServer, ReplicaId, Store, StoreError,
     StoreOptions,
 };
 use flotilla_server::{Port, grpc_server};
@@ -28,6 +29,21 @@ pub fn replica(n: u64) -> ReplicaId {
     ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member: MemberId(n) }
 }
 
+/// Returns the directory of member `n` of group 1 in the data directory `dir`.
+pub fn replica_dir(dir: &Path, n: u64) -> PathBuf {
+    dir.join("data").join(replica(n).to_string())
+}
+
+/// Opens `dir` as the data directory of node 1.
+pub fn open_store(dir: &Path) -> Result<Arc<Store>, StoreError> {
+    Store::open(StoreOptions::new(dir, CLUSTER, NodeId(1)), &Environment::real())
+}
+
+/// Returns the response to a get that has found `bytes`.
+pub fn found(bytes: impl Into<Bytes>) -> QueryResponse {
+    QueryResponse::Value(Some(bytes.into()))
+}
+
 /// One node: a store, a server, one replica.
 pub struct Node {
     pub n: u64,
@@ -41,12 +57,12 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts node `n` in `dir`, listening on `address` or else on a free port.
-    pub async fn start(n: u64, dir: &Path, address: Option<String>, limits: &GroupLimits) -> Self {
-        Self::start_on(StoreOptions::new(dir, CLUSTER, NodeId(n)), address, limits).await
+    /// Starts node 1 in `dir`, listening on a free port.
+    pub async fn start(dir: &Path, limits: &GroupLimits) -> Self {
+        Self::start_on(StoreOptions::new(dir, CLUSTER, NodeId(1)), None, limits).await
     }
 
-    /// Like [`Node::start`], with the given store options.
+    /// Starts the node that `store` names, listening on `address` or else on a free port.
     pub async fn start_on(store: StoreOptions, address: Option<String>, limits: &GroupLimits) -> Self {
         let n = store.node.get();
         let env = Environment { failpoints: Failpoints::probes_only(), ..Environment::real() };
@@ -65,11 +81,7 @@ impl Node {
             let stop = stop.clone();
             async move { listener.serve(routes, stop).await.expect("serve") }
         });
-        let options = GroupOptions {
-            limits: limits.clone(),
-            timings: RaftTimings::default(),
-            ..GroupOptions::new(replica(n), ())
-        };
+        let options = GroupOptions { limits: limits.clone(), ..GroupOptions::new(replica(n), ()) };
         let group = Group::open(options, &store, &env).await.expect("group");
         server.register(&group);
         Self { n, group, store, address, server, stop, serving, env }
@@ -77,6 +89,13 @@ impl Node {
 
     pub fn peer(&self) -> Peer {
         Peer { node: NodeId(self.n), address: self.address.clone() }
+    }
+
+    /// Appends "x" to the key "a" `count` times, each in a log entry of its own.
+    pub async fn append_times(&self, count: usize) {
+        for _ in 0..count {
+            self.group.propose(command(APPEND, "a", "x")).await.expect("a write");
+        }
     }
 
     /// Shuts down gracefully, transferring leadership first.
@@ -160,6 +179,17 @@ impl Cluster {
         // A database closes, and flushes, in whichever task releases it last.
         let dir = self.dir(n);
         eventually("the node's databases are closed", || !has_open_lock_file(&dir)).await;
+    }
+
+    /// Kills all nodes, and then starts them again.
+    pub async fn restart(&mut self) {
+        let running: Vec<u64> = self.nodes.keys().copied().collect();
+        for n in &running {
+            self.kill(*n).await;
+        }
+        for n in running {
+            self.start_node(n).await;
+        }
     }
 
     /// Waits for a leader and returns its node.
@@ -282,9 +312,16 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
 
 /// Starts a single-member group and waits until its replica is the leader.
 pub async fn start_single_node(dir: &Path, limits: &GroupLimits) -> Node {
-    let node = Node::start(1, dir, None, limits).await;
+    let node = Node::start(dir, limits).await;
     node.group.initialize([(MemberId(1), node.peer())].into()).await.expect("initialize");
     node.group.wait_for_leader(TEST_TIMEOUT).await.expect("a leader");
+    eventually("the replica is the leader", || node.group.is_leader()).await;
+    node
+}
+
+/// Starts the node of a single-member group that exists in `dir`, and waits until its replica is the leader.
+pub async fn restart_single_node(dir: &Path, limits: &GroupLimits) -> Node {
+    let node = Node::start(dir, limits).await;
     eventually("the replica is the leader", || node.group.is_leader()).await;
     node
 }
