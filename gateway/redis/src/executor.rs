@@ -148,7 +148,8 @@ impl Executor {
     /// behind a large request. One on another node shows only by its reservations.
     fn may_have_waited_for_large_request(&self, error: &Error) -> bool {
         let mut seen_at = self.0.large_request_at.lock();
-        // The windows that queue behind this batch run out of time too, with another error.
+        // The leader refuses with a plain `Overloaded`, so only its message shows the cause. The windows that
+        // queue behind this batch run out of time too, with another error.
         if error.message.contains(KEY_HELD_MESSAGE) {
             *seen_at = Some(Instant::now());
         }
@@ -230,8 +231,8 @@ impl Executor {
             let outcomes = self.execute_once(place, window).await;
             let Some(BatchOutcome::Failed(error)) = outcomes.first() else { return outcomes };
             let has_timed_out = attempt_started.elapsed() >= TIMEOUT_DEFAULT / 2;
-            // A client that has left would lose the element. As in Redis, the command's own timeout does not
-            // end the wait for a script.
+            // A client that has left would lose the element, as it does if it leaves during the attempt that
+            // succeeds. As in Redis, the command's own timeout does not end the wait for a script.
             let has_left = wait.is_some_and(|wait| wait.interrupted.is_cancelled());
             let may_wait =
                 !has_left && window[0].call.deadline.is_none() && started.elapsed() < LARGE_TIME_MAX;

@@ -42,8 +42,8 @@ pub(super) struct Limits {
     /// The keys that `KEYS` may return, and their total length.
     pub listed_keys: usize,
     pub listed_bytes: usize,
-    /// What the user of a request that exceeds them can do.
-    pub advice: &'static str,
+    /// What the user of a request that exceeds `txn` can do.
+    pub txn_advice: &'static str,
 }
 
 impl Default for Limits {
@@ -64,12 +64,12 @@ impl Limits {
         copied_bytes: 16 * MIB,
         listed_keys: 100_000,
         listed_bytes: 8 * MIB,
-        advice: "split it",
+        txn_advice: "split it",
     };
 
-    /// Returns the error of a request that `verb` more than `max` of `what`.
+    /// Returns the error of a request that `verb` more than `max` of `what`, which is a limit of `txn`.
     pub fn exceeded(&self, verb: &str, max: usize, what: &str) -> Error {
-        Error::new(Reason::TooLarge, format!("the request {verb} more than {max} {what}: {}", self.advice))
+        too_large(verb, max, what, self.txn_advice)
     }
 
     /// Returns the ordinary limits on the node of `gateway`.
@@ -100,9 +100,18 @@ impl Limits {
             copied_bytes: least.copied_bytes.max(reply_bytes),
             listed_keys: least.listed_keys.max(txn.keys),
             listed_bytes: least.listed_bytes.max(share / 16),
-            advice: gateway.advice_at_txn_limit(),
+            txn_advice: gateway.advice_at_txn_limit(),
         }
     }
+}
+
+/// Like [`Limits::exceeded`], for a limit that follows from the node's memory at every cluster version.
+pub(super) fn exceeded_memory(verb: &str, max: usize, what: &str) -> Error {
+    too_large(verb, max, what, "split it, or raise --memory-limit-bytes on every node")
+}
+
+fn too_large(verb: &str, max: usize, what: &str, advice: &str) -> Error {
+    Error::new(Reason::TooLarge, format!("the request {verb} more than {max} {what}: {advice}"))
 }
 
 fn share(gateway: &Gateway) -> usize {

@@ -11,7 +11,7 @@ use flotilla_env::Random;
 use flotilla_gateway::{Error, Reason};
 use flotilla_proto::kv_v1::op::{Delete, Kind, Put};
 use flotilla_types::keys::{GENERATION_BYTES, generation_of, page_key};
-use flotilla_types::limits::{TXN_BYTES_MAX, TxnLimits};
+use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::{Slot, slot_of_key};
 
 use super::{Content, Need, Observed, Overlay, Stop, Type, Write};
@@ -329,15 +329,6 @@ impl Collection<'_> {
             Err(Fault::Missing | Fault::Corrupt) => Err(corrupt(&self.name)),
         }
     }
-}
-
-/// Returns the error of a request whose pages do not fit into a transaction.
-pub(super) fn too_many_pages(TxnLimits { keys, bytes }: TxnLimits) -> Error {
-    let message = format!(
-        "the request changes more than {keys} keys and pages of collections, or writes more than \
-         {bytes} bytes: add, change or remove fewer elements at a time"
-    );
-    Error::new(Reason::TooLarge, message)
 }
 
 fn too_large_to_rewrite(transfer: Transfer, bytes_max: usize) -> Error {

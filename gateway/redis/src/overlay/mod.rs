@@ -52,7 +52,7 @@ use super::command::{self, Request};
 use super::error;
 use super::expiry::Expiry;
 use super::forecast::Forecast;
-use super::limits::{LARGE_TIME_MAX, Limits};
+use super::limits::{LARGE_TIME_MAX, Limits, exceeded_memory};
 use super::page_cache::PageCache;
 use super::readahead::Readahead;
 use super::value::Value;
@@ -285,10 +285,8 @@ impl Overlay {
 
     /// Fails if replies may not take `bytes` of memory.
     pub fn check_reply_size(&mut self, bytes: usize) -> Result<(), Stop> {
-        let bytes_max = self.limits.reply_bytes;
-        if bytes > bytes_max {
-            let message = format!("the reply would exceed {bytes_max} bytes: split the request");
-            return Err(self.exceed(Error::new(Reason::TooLarge, message)));
+        if bytes > self.limits.reply_bytes {
+            return Err(self.exceed(exceeded_memory("would return", self.limits.reply_bytes, "bytes")));
         }
         Ok(())
     }
@@ -568,14 +566,12 @@ impl Overlay {
         }
         let is_too_large = self.written_bytes > limits.bytes;
         if self.writes.len() + self.written_pages > limits.keys || (is_too_large && pages > 0) {
-            return Err(self.exceed(collection::too_many_pages(limits)));
+            let what = format!("keys and pages of collections, or writes more than {} bytes", limits.bytes);
+            return Err(self.exceed(self.limits.exceeded("changes", limits.keys, &what)));
         }
         if is_too_large {
-            return Err(self.exceed(self.limits.exceeded(
-                "writes",
-                limits.bytes,
-                "bytes of keys and values",
-            )));
+            let error = self.limits.exceeded("writes", limits.bytes, "bytes of keys and values");
+            return Err(self.exceed(error));
         }
         Ok(())
     }
@@ -778,11 +774,8 @@ impl Overlay {
     pub fn check_load_limit(&self) -> Result<usize, Error> {
         let bytes = self.loaded_bytes.saturating_add(self.pages.bytes());
         if bytes > self.limits.loaded_bytes {
-            return Err(self.limits.exceeded(
-                "reads",
-                self.limits.loaded_bytes,
-                "bytes of values and pages of collections",
-            ));
+            let what = "bytes of values and pages of collections";
+            return Err(exceeded_memory("reads", self.limits.loaded_bytes, what));
         }
         Ok(bytes)
     }

@@ -18,6 +18,8 @@ use super::{Client, batch, call, execute};
 use crate::batch::BatchOutcome;
 use crate::blocking::Wait;
 use crate::group_commit::Place;
+use crate::limits::Limits;
+use crate::overlay::{Need, Overlay};
 use crate::value::Value;
 
 /// Like BullMQ's `drain`, this reads and deletes several keys that it does not declare for each job.
@@ -220,6 +222,21 @@ fn request_beyond_the_limits_of_its_node_fails_whole_and_is_reported() {
         report.error.ends_with("more than 26214 keys: split it, or raise --memory-limit-bytes on every node"),
         "{report:?}"
     );
+}
+
+#[test]
+fn limits_on_loads_and_replies_advise_more_memory_even_before_finalize() {
+    let advice = "split it, or raise --memory-limit-bytes on every node";
+    let client = Client::new();
+    client.check(&[("sadd s a", "1")]);
+    let refusal = client.text("srandmember s -1000000000");
+    assert!(refusal.contains("would return") && refusal.ends_with(advice), "{refusal}");
+
+    let mut overlay = Overlay::new(0);
+    overlay.limits = Limits { loaded_bytes: 0, ..Limits::large(client.state.borrow().executor().gateway()) };
+    let reply = Reply { value: Some("v".into()), ..Reply::ok() };
+    let error = overlay.load([((Bytes::from("k"), Need::Value), reply)]).unwrap_err();
+    assert!(error.message.ends_with(advice), "{error:?}");
 }
 
 #[test]

@@ -183,7 +183,8 @@ fn large_collection_is_renamed_as_the_error_says_and_trimmed_at_both_ends() {
     let push = format!("rpush {{l}}:new{}", format!(" {}", "x".repeat(100_000)).repeat(60));
     client.check(&[(&push, "60"), (&push, "120")]);
     let twice = format!("{push}{}", push.trim_start_matches("rpush {l}:new"));
-    assert!(client.text(&twice).ends_with("bytes: add, change or remove fewer elements at a time"));
+    let refusal = client.text(&twice);
+    assert!(refusal.contains("pages of collections") && refusal.contains("ctl finalize"), "{refusal}");
     assert!(client.text("rename {l}:new other").ends_with("as in RENAME {name}:new name"));
     assert!(client.text("copy {l}:new other").ends_with("copy its elements in parts"));
     client.check(&[("exists other", "0"), ("rename {l}:new l", "OK"), ("llen l", "120")]);
