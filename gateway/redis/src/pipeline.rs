@@ -245,28 +245,21 @@ fn may_return_values(batch: &AtomicBatch) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use flotilla_gateway::{Call, Error, Reason};
-    use flotilla_server::auth::Caller;
+    use flotilla_gateway::{Error, Reason};
     use flotilla_server::quota::ClientQuota;
     use futures::FutureExt;
 
     use super::*;
+    use crate::tests::{call, request};
 
     fn push(pipeline: &mut Pipeline<'_>, commands: &[&'static str]) {
-        let call = Call {
-            caller: Caller::unrestricted(),
-            quota: ClientQuota::standalone(),
-            deadline: None,
-            holder: None,
-        };
         for &command in commands {
             assert!(pipeline.can_admit(), "{command}");
-            let request = Request::resolve(command.split(' ').map(Bytes::from).collect()).expect(command);
+            let request = request(command);
             let step = match command {
                 "ping" => Step::Reply(Value::simple("PONG")),
                 "dbsize" => Step::Barrier(request),
-                _ => Step::single(call.clone(), 0, request.into()),
+                _ => Step::single(call(), 0, request.into()),
             };
             pipeline.push(step, 1, None);
         }

@@ -3,26 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::AccessRules;
 use flotilla_proto::ctrl_v1::access::{Grant, Permission, Role, TokenRecord, User, UserState, hash_token};
 use flotilla_server::auth::{Access, Enforcement, Login};
 use flotilla_server::quota::ClientQuota;
-use flotilla_types::NodeId;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::client::render;
 use super::store::Store;
-use super::{batch, gateway_in};
+use super::{INFO, batch, gateway_in, request};
 use crate::batch::BatchOutcome;
-use crate::command::Request;
+use crate::blocking;
 use crate::connection_state::ConnectionState;
 use crate::executor::Executor;
 use crate::server::Server;
-use crate::{NodeInfo, blocking};
 
 struct Node {
     store: Store,
@@ -48,15 +44,10 @@ fn rules(prefixes: [&'static str; 2]) -> AccessRules {
 
 impl Node {
     fn new(store: Store) -> Self {
-        let env = Environment {
-            network: Arc::new(store.clone()),
-            clock: Arc::new(store.clone()),
-            ..Environment::real()
-        };
+        let executor = Executor::new(gateway_in(&store.environment()));
         let access = Access::new(Enforcement::On);
         access.set_rules(&rules(["", ""]));
-        let info = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
-        Self { store, server: Server::new(Executor::new(gateway_in(&env)), access, info) }
+        Self { store, server: Server::new(executor, access, INFO) }
     }
 
     /// Returns a new client's task once its command has blocked or ended.
@@ -64,13 +55,12 @@ impl Node {
         let mut state = ConnectionState::new(&self.server, ClientQuota::standalone(), None, None);
         state.log_in(Login::Token { user: None, token: user.as_bytes() }).unwrap();
         let id = state.record().id;
-        let request =
-            Request::resolve(command.split(' ').map(|it| Bytes::from(it.to_owned())).collect()).unwrap();
+        let request = request(command);
         let task = tokio::spawn(async move {
             let reply = Box::pin(blocking::run(&mut state, request, CancellationToken::new())).await;
             reply.map_or("closed".to_owned(), |reply| render(&reply))
         });
-        while !task.is_finished() && !self.server.blocking.is_blocked(id) {
+        while !task.is_finished() && !self.server.executor.blocking().is_blocked(id) {
             sleep(Duration::from_millis(1)).await;
         }
         task
@@ -177,7 +167,7 @@ async fn command_waits_for_at_most_1024_keys() {
     let client = node.block("ann", &format!("blpop {keys} 0")).await;
     node.run(&[&["rpush k1023 1"]]).await;
     assert_eq!(reply(client).await, "[k1023 1]");
-    assert_eq!(node.server.blocking.key_count(), 0);
+    assert_eq!(node.server.executor.blocking().key_count(), 0);
 }
 
 #[tokio::test(start_paused = true)]

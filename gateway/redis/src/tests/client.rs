@@ -1,23 +1,18 @@
 //! [`Client`]: runs commands on the in-memory store, one at a time and without a socket.
 
 use std::cell::RefCell;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_env::Environment;
 use flotilla_env::memory::{LIMIT_BYTES_DEFAULT, MemoryBudget};
-use flotilla_server::auth::{Access, Enforcement};
 use flotilla_server::quota::ClientQuota;
-use flotilla_types::NodeId;
 use tokio::runtime::{Builder, Runtime};
 
 use super::store::Store;
-use super::{execute, gateway_at};
-use crate::NodeInfo;
+use super::{execute, gateway_at, server_on};
 use crate::connection_state::ConnectionState;
 use crate::dispatch::{self, Step};
 use crate::executor::Executor;
-use crate::server::Server;
 use crate::value::{Value, format_double};
 
 /// A connection to a node of its own. A blocking command returns at once, as it does in a transaction.
@@ -31,18 +26,11 @@ pub(super) struct Client {
 
 fn connect(store: &Store, runtime: &Runtime, memory_bytes: usize, cluster_version: u32) -> ConnectionState {
     let _context = runtime.enter();
-    let env = Environment {
-        network: Arc::new(store.clone()),
-        clock: Arc::new(store.clone()),
-        memory: MemoryBudget::new(memory_bytes),
-        ..Environment::real()
-    };
-    let info = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
+    let env = Environment { memory: MemoryBudget::new(memory_bytes), ..store.environment() };
     let gateway = gateway_at(&env, cluster_version);
     // The limits follow from the topology, which a task sets.
     drop(runtime.block_on(gateway.begin(super::call().deadline())));
-    let server = Server::new(Executor::new(gateway), Access::new(Enforcement::Off), info);
-    ConnectionState::new(&server, ClientQuota::standalone(), None, None)
+    ConnectionState::new(&server_on(&gateway).server, ClientQuota::standalone(), None, None)
 }
 
 impl Client {
@@ -61,6 +49,10 @@ impl Client {
     /// Connects to another node, whose page cache is empty.
     pub fn forget_pages(&self) {
         self.state.replace(connect(&self.store, &self.runtime, self.memory_bytes, self.cluster_version));
+    }
+
+    pub fn executor(&self) -> Executor {
+        self.state.borrow().executor().clone()
     }
 
     pub fn run_args(&self, args: &[&[u8]]) -> Value {

@@ -4,23 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Environment;
-use flotilla_server::auth::{Access, Enforcement};
-use flotilla_server::quota::{ClientQuota, NodeQuota};
-use flotilla_types::NodeId;
+use flotilla_server::quota::NodeQuota;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, duplex};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::store::Store;
-use super::{gateway_in, silent_gateway};
-use crate::{NodeInfo, RedisServer};
+use super::{connect, gateway_in, server_on, silent_gateway};
 
 #[tokio::test(start_paused = true)]
 async fn info_omits_only_the_key_counts_while_groups_are_down() {
-    let info = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
-    let server = RedisServer::new(&silent_gateway(), Access::new(Enforcement::Off), info);
-    let (mut client, stream) = duplex(4096);
-    tokio::spawn(server.serve_in_memory(stream, ClientQuota::standalone(), CancellationToken::new()));
+    let mut client = connect(&server_on(&silent_gateway()), 4096);
     let commands = b"PING\r\nCONFIG RESETSTAT\r\nPING\r\nBOGUS\r\nINFO all\r\nINFO keyspace\r\n";
     client.write_all(commands).await.unwrap();
     let mut text = String::new();
@@ -32,10 +26,7 @@ async fn info_omits_only_the_key_counts_while_groups_are_down() {
 
 #[tokio::test(start_paused = true)]
 async fn transaction_queues_large_values_without_waiting_for_its_own_memory() {
-    let info = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
-    let server = RedisServer::new(&silent_gateway(), Access::new(Enforcement::Off), info);
-    let (client, stream) = duplex(64 * 1024);
-    tokio::spawn(server.serve_in_memory(stream, ClientQuota::standalone(), CancellationToken::new()));
+    let client = connect(&server_on(&silent_gateway()), 64 * 1024);
     let mut lines = BufReader::new(client).lines();
     let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1048576\r\n{}\r\n", "x".repeat(1 << 20));
     let started = Instant::now();
@@ -55,10 +46,7 @@ async fn command_in_transit_does_not_run_behind_a_transient_error() {
         ("GET a\r\nPI", "NG\r\n"),
         ("WATCH a\r\nPING\r\n", "PING\r\n"),
     ] {
-        let info = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
-        let server = RedisServer::new(&silent_gateway(), Access::new(Enforcement::Off), info);
-        let (client, stream) = duplex(4096);
-        tokio::spawn(server.serve_in_memory(stream, ClientQuota::standalone(), CancellationToken::new()));
+        let client = connect(&server_on(&silent_gateway()), 4096);
         let mut lines = BufReader::new(client).lines();
         lines.get_mut().write_all(before.as_bytes()).await.unwrap();
         let error = lines.next_line().await.unwrap().unwrap();
@@ -73,8 +61,7 @@ async fn fence_closes_all_connections_after_the_replies_of_started_commands() {
     let store = Store::default();
     store.0.lock().latency = Duration::from_millis(100);
     let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
-    let info = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
-    let server = RedisServer::new(&gateway_in(&env), Access::new(Enforcement::Off), info);
+    let server = server_on(&gateway_in(&env));
     let quota = Arc::new(NodeQuota::default());
     // Returns all that a new connection receives until it is closed.
     let send = |command: &'static str| {

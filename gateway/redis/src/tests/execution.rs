@@ -33,13 +33,8 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let store = Store::default();
-        let env = Environment {
-            network: Arc::new(store.clone()),
-            clock: Arc::new(store.clone()),
-            // Even a large request then loads at most 32 MiB.
-            memory: MemoryBudget::new(512 << 20),
-            ..Environment::real()
-        };
+        // Even a large request then loads at most 32 MiB.
+        let env = Environment { memory: MemoryBudget::new(512 << 20), ..store.environment() };
         Self { store, executor: Executor::new(gateway_in(&env)), scripts: Scripts::new(&env) }
     }
 

@@ -103,13 +103,13 @@ fn bulk_commands_exceed_the_ordinary_limits() {
     client.check(&[(&format!("sadd a {members}"), "12000"), ("rename a b", "OK"), ("copy b c", "1")]);
     client.check(&[("sunionstore d b c", "12000"), ("zunionstore z 1 d", "12000")]);
     client.check(&[("zremrangebyrank z 0 4999", "5000"), ("zcard z", "7000")]);
-    assert_eq!(client.state.borrow().executor().working_memory().used(), 0);
+    assert_eq!(client.executor().working_memory().used(), 0);
 }
 
 #[test]
 fn batches_that_share_a_commit_keep_to_the_ordinary_limits() {
     let client = client();
-    let executor = client.state.borrow().executor().clone();
+    let executor = client.executor();
     for command in ["mset", "msetnx"] {
         let pairs = |index| numbered(&format!("{command}{index}-"), 12_000).replace(' ', " v ");
         let window = [1, 2, 3].map(|index| batch(&[&format!("{command} {} v", pairs(index))]));
@@ -122,7 +122,7 @@ fn batches_that_share_a_commit_keep_to_the_ordinary_limits() {
 fn large_requests_wait_for_each_other_and_others_pass_them() {
     let client = client();
     client.check(&[(&format!("rpush l{}", " 1".repeat(8000)), "8000")]);
-    let executor = &client.state.borrow().executor().clone();
+    let executor = &client.executor();
     let keys = numbered("k", 40_000);
     client.runtime.block_on(async {
         let running = executor.admit_large_request(&call()).await.expect("no other is running");
@@ -148,7 +148,7 @@ fn slow_large_request_renews_its_leases_and_the_next_writer_outlasts_it() {
         }
         renewals
     });
-    let executor = client.state.borrow().executor().clone();
+    let executor = client.executor();
     let writer = client.runtime.spawn(async move {
         sleep(Duration::from_millis(10)).await;
         let started = Instant::now();
@@ -161,17 +161,22 @@ fn slow_large_request_renews_its_leases_and_the_next_writer_outlasts_it() {
     assert!(client.runtime.block_on(renewals).expect("no panic") > 2);
 }
 
+/// Makes the store refuse all requests with `message`, for longer than a request waits.
+fn overload_for_a_while(client: &Client, message: &'static str) {
+    client.store.0.lock().refusal = Some(Reply::refused(Code::Overloaded, message));
+    let store = client.store.clone();
+    client.runtime.spawn(async move {
+        sleep(3 * TIMEOUT_DEFAULT).await;
+        store.0.lock().refusal = None;
+    });
+}
+
 #[test]
 fn write_outlasts_the_reservation_of_another_node_but_no_other_overload() {
     for (message, outlasts) in [(KEY_HELD_MESSAGE, true), ("busy", false)] {
         let client = client();
-        client.store.0.lock().refusal = Some(Reply::refused(Code::Overloaded, message));
-        let store = client.store.clone();
-        client.runtime.spawn(async move {
-            sleep(3 * TIMEOUT_DEFAULT).await;
-            store.0.lock().refusal = None;
-        });
-        let executor = client.state.borrow().executor().clone();
+        overload_for_a_while(&client, message);
+        let executor = client.executor();
         let outcome = client.runtime.block_on(execute(&executor, batch(&["set k v"])));
         assert_eq!(outcome == BatchOutcome::Done(vec![Value::OK]), outlasts, "{outcome:?}");
     }
@@ -182,13 +187,8 @@ fn blocking_pop_outlasts_a_reservation_unless_its_client_has_left() {
     for has_left in [false, true] {
         let client = client();
         client.run("rpush k v");
-        client.store.0.lock().refusal = Some(Reply::refused(Code::Overloaded, KEY_HELD_MESSAGE));
-        let store = client.store.clone();
-        client.runtime.spawn(async move {
-            sleep(3 * TIMEOUT_DEFAULT).await;
-            store.0.lock().refusal = None;
-        });
-        let executor = client.state.borrow().executor().clone();
+        overload_for_a_while(&client, KEY_HELD_MESSAGE);
+        let executor = client.executor();
         let outcomes = client.runtime.block_on(async {
             let wait = Wait { started: Instant::now(), interrupted: CancellationToken::new() };
             if has_left {
@@ -209,7 +209,7 @@ fn request_beyond_the_limits_of_its_node_fails_whole_and_is_reported() {
     assert!(memory.contains("20 MiB for its memory"), "{memory}");
 
     let node = Arc::new(NodeQuota::default());
-    let executor = client.state.borrow().executor().clone();
+    let executor = client.executor();
     for command in [format!("msetnx {} v", numbered("k", 30_000).replace(' ', " v ")), "set k v".to_owned()] {
         let mut batch = Arc::into_inner(batch(&[&command])).unwrap();
         batch.call.quota = node.connect();
@@ -233,7 +233,7 @@ fn limits_on_loads_and_replies_advise_more_memory_even_before_finalize() {
     assert!(refusal.contains("would return") && refusal.ends_with(advice), "{refusal}");
 
     let mut overlay = Overlay::new(0);
-    overlay.limits = Limits { loaded_bytes: 0, ..Limits::large(client.state.borrow().executor().gateway()) };
+    overlay.limits = Limits { loaded_bytes: 0, ..Limits::large(client.executor().gateway()) };
     let reply = Reply { value: Some("v".into()), ..Reply::ok() };
     let error = overlay.load([((Bytes::from("k"), Need::Value), reply)]).unwrap_err();
     assert!(error.message.ends_with(advice), "{error:?}");

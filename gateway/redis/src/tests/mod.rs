@@ -26,13 +26,15 @@ use flotilla_gateway::{Call, Error, Gateway, GatewayOptions, Reason};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{CommandStreamRequest, CommandStreamResponse, TaggedReply, Txn};
-use flotilla_server::auth::Caller;
+use flotilla_server::auth::{Access, Caller, Enforcement};
 use flotilla_server::quota::ClientQuota;
 use flotilla_types::{ClusterId, NodeId, Wire};
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use http_body_util::BodyExt;
+use tokio::io::{DuplexStream, duplex};
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
 use self::client::Client;
 use super::batch::{self, AtomicBatch, BatchOutcome};
@@ -40,6 +42,9 @@ use super::command::{self, Handler, Request};
 use super::executor::Executor;
 use super::overlay::Overlay;
 use super::value::Value;
+use super::{NodeInfo, RedisServer};
+
+const INFO: NodeInfo = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
 
 /// A network whose nodes receive everything and never reply.
 struct SilentNetwork;
@@ -109,15 +114,30 @@ fn gateway_at(env: &Environment, cluster_version: u32) -> Gateway {
     Gateway::new(GatewayOptions { cluster: ClusterId::default(), node: NodeId(1), topology }, env)
 }
 
+/// Returns a server without access control.
+fn server_on(gateway: &Gateway) -> RedisServer {
+    RedisServer::new(gateway, Access::new(Enforcement::Off), INFO)
+}
+
+/// Returns the client's end of a new connection, which buffers `bytes` in each direction.
+fn connect(server: &RedisServer, bytes: usize) -> DuplexStream {
+    let (client, stream) = duplex(bytes);
+    tokio::spawn(server.clone().serve_in_memory(stream, ClientQuota::standalone(), CancellationToken::new()));
+    client
+}
+
+/// Parses a command whose words are separated by spaces.
+pub(crate) fn request(command: &str) -> Request {
+    let args = command.split(' ').map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect();
+    Request::resolve(args).expect(command)
+}
+
 fn batch(commands: &[&str]) -> Arc<AtomicBatch> {
-    let actions = commands.iter().map(|command| {
-        let args = command.split(' ').map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect();
-        Request::resolve(args).expect(command).into()
-    });
+    let actions = commands.iter().map(|command| request(command).into());
     Arc::new(AtomicBatch::new(call(), 0, actions.collect()))
 }
 
-fn call() -> Call {
+pub(crate) fn call() -> Call {
     Call { caller: Caller::unrestricted(), quota: ClientQuota::standalone(), deadline: None, holder: None }
 }
 

@@ -52,7 +52,7 @@ fn cost(client: &Client, action: impl FnOnce()) -> Cost {
 }
 
 fn concurrently(client: &Client, batches: &[&[&str]]) -> Vec<BatchOutcome> {
-    let executor = client.state.borrow().executor().clone();
+    let executor = client.executor();
     client.runtime.block_on(join_all(batches.iter().map(|commands| execute(&executor, batch(commands)))))
 }
 
@@ -106,7 +106,7 @@ fn page_that_changed_after_the_load_of_its_root_is_a_conflict() {
 #[test]
 fn cached_page_is_not_used_after_another_node_has_written_it() {
     let client = with_list(100);
-    let first_node = client.state.borrow().executor().clone();
+    let first_node = client.executor();
     client.check(&[("lindex l 0", &element(0))]);
     client.forget_pages();
     client.check(&[(&format!("lset l 0 {}", element(7)), "OK")]);
@@ -135,7 +135,7 @@ fn batch_beyond_a_limit_leaves_nothing_in_a_shared_collection() {
 fn transactions_share_a_commit_and_a_watch_fails_only_its_own() {
     let client = Client::new();
     client.check(&[("set {l}a 1", "OK"), ("set {l}b 2", "OK"), ("set {l}b 3", "OK")]);
-    let executor = client.state.borrow().executor().clone();
+    let executor = client.executor();
     let exec = |key: &'static str, version, commands: &[&str]| {
         let mut batch = Arc::into_inner(batch(commands)).unwrap();
         batch.watches = vec![Compare { key: key.into(), condition: Some(Condition::Version(version)) }];

@@ -7,25 +7,20 @@ use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
 use flotilla_proto::redis_v1::redis_service_server::{RedisService, RedisServiceServer};
 use flotilla_proto::redis_v1::{DeliverRequest, Publication};
-use flotilla_server::auth::{Access, Enforcement};
-use flotilla_server::quota::ClientQuota;
-use flotilla_types::NodeId;
 use futures::FutureExt;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use super::store::Store;
-use super::{batch, execute, gateway_in, silent_gateway};
-use crate::{NodeInfo, RedisServer};
+use super::{batch, connect, execute, gateway_in, server_on, silent_gateway};
+use crate::RedisServer;
 
 /// The simulated time without output after which a client stops reading.
 const QUIET: Duration = Duration::from_secs(30);
-const INFO: NodeInfo = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
 
 fn server() -> RedisServer {
-    RedisServer::new(&silent_gateway(), Access::new(Enforcement::Off), INFO)
+    server_on(&silent_gateway())
 }
 
 /// A network on which every call reaches one node after 1.5 seconds.
@@ -46,20 +41,14 @@ impl Network for SlowPeer {
 
 fn server_with_peer(peer: &RedisServer) -> RedisServer {
     let env = Environment { network: Arc::new(SlowPeer(peer.clone())), ..Environment::real() };
-    RedisServer::new(&gateway_in(&env), Access::new(Enforcement::Off), INFO)
+    server_on(&gateway_in(&env))
 }
 
 struct Client(DuplexStream);
 
 impl Client {
     fn new(server: &RedisServer) -> Self {
-        let (client, stream) = duplex(1 << 16);
-        tokio::spawn(server.clone().serve_in_memory(
-            stream,
-            ClientQuota::standalone(),
-            CancellationToken::new(),
-        ));
-        Self(client)
+        Self(connect(server, 1 << 16))
     }
 
     async fn subscribed(server: &RedisServer, channel: &str) -> Self {
@@ -264,7 +253,7 @@ async fn node_without_a_majority_neither_counts_nor_kills() {
 #[tokio::test(start_paused = true)]
 async fn commit_publishes_in_order_although_the_task_of_a_client_is_late() {
     let env = Environment { network: Arc::new(Store::default()), ..Environment::real() };
-    let server = RedisServer::new(&gateway_in(&env), Access::new(Enforcement::Off), INFO);
+    let server = server_on(&gateway_in(&env));
     let mut reader = Client::subscribed(&server, "a").await;
     let executor = &server.server.executor;
     let mut first = Box::pin(execute(executor, batch(&["set k 1", "publish a 1"])));

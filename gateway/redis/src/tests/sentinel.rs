@@ -17,9 +17,10 @@ use http_body_util::{BodyExt, Full};
 use tokio::time::{Instant, sleep};
 
 use super::client::render;
+use super::request;
 use crate::connection_state::ConnectionState;
 use crate::server::sentinel::monitor;
-use crate::{NodeInfo, RedisServer, command, dispatch};
+use crate::{NodeInfo, RedisServer, dispatch};
 
 /// The network of one node. Every node that it reaches answers that it leads no group.
 struct Links {
@@ -80,9 +81,9 @@ impl Node {
     /// Returns the reply to a subcommand, which must not wait for any node.
     async fn ask(&self, subcommand: &str) -> String {
         let mut state = ConnectionState::new(&self.server.server, ClientQuota::standalone(), None, None);
-        let args = format!("sentinel {subcommand}").split(' ').map(|it| it.to_owned().into()).collect();
+        let request = request(&format!("sentinel {subcommand}"));
         let started = Instant::now();
-        let reply = dispatch::run(&mut state, command::Request::resolve(args).unwrap()).await.unwrap();
+        let reply = dispatch::run(&mut state, request).await.unwrap();
         assert_eq!(started.elapsed(), Duration::ZERO);
         render(&reply)
     }

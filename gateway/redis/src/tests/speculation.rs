@@ -53,7 +53,7 @@ fn fill_in(template: &str, random: &Rng) -> String {
 }
 
 fn pipeline(client: &Client, commands: &[&str]) -> Vec<Value> {
-    let executor = client.state.borrow().executor().clone();
+    let executor = client.executor();
     let window: Vec<_> = commands.chunks(1).map(batch).collect();
     let mut replies = Vec::new();
     while replies.len() < window.len() {

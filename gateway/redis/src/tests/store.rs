@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use flotilla_client::{Code, Op, Reply};
-use flotilla_env::Clock;
 use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
+use flotilla_env::{Clock, Environment};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{
@@ -256,6 +256,11 @@ impl State {
 }
 
 impl Store {
+    /// Returns an environment with this network and this clock.
+    pub fn environment(&self) -> Environment {
+        Environment { network: Arc::new(self.clone()), clock: Arc::new(self.clone()), ..Environment::real() }
+    }
+
     /// Answers the length-prefixed `messages` of the RPC with `path`.
     fn answer_all(&self, path: &str, mut messages: Bytes) -> Bytes {
         let mut answers = Vec::new();

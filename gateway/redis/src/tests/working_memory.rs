@@ -18,7 +18,7 @@ fn short_command_with_much_work_waits_for_memory_and_takes_effect_once() {
     let numbers: Vec<String> = (0..100).map(|number| number.to_string()).collect();
     let numbers = numbers.join(" ");
     client.check(&[(&format!("sadd s {numbers}"), "100"), (&format!("xadd x 1 {numbers}"), "1-0")]);
-    let pool = client.state.borrow().executor().working_memory().clone();
+    let pool = client.executor().working_memory().clone();
     let taken = pool.force_acquire(UNMETERED, pool.capacity());
     for command in [
         "lrange long 0 -1",
