@@ -164,7 +164,7 @@ pub(super) enum Access {
     Store,
 }
 
-type ScriptHandler = fn(&Scripts, &Caller, &[Bytes]) -> Result<Arc<dyn Script>, Value>;
+pub(super) type ScriptHandler = fn(&Scripts, &Caller, &[Bytes]) -> Result<Arc<dyn Script>, Value>;
 
 /// The implementation of a command. It receives all arguments including the name, and may rely on the arity.
 #[derive(Clone, Copy)]

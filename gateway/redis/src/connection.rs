@@ -104,19 +104,17 @@ const FENCED: &str = "CLUSTERDOWN this cluster is fenced by a cutover and runs n
 #[derive(Clone)]
 pub struct RedisServer {
     pub(crate) server: Arc<Server>,
-    metrics: Arc<RedisMetrics>,
 }
 
 impl RedisServer {
     /// Creates a server that runs commands on `gateway`, for the users that `access` admits.
     pub fn new(gateway: &Gateway, access: Access, info: NodeInfo) -> Self {
-        let server = Server::new(Executor::new(gateway.clone()), access, info);
-        Self { metrics: server.metrics.clone(), server }
+        Self { server: Server::new(Executor::new(gateway.clone()), access, info) }
     }
 
     /// Returns the counts of commands and connections.
     pub fn metrics(&self) -> Arc<RedisMetrics> {
-        self.metrics.clone()
+        self.server.metrics.clone()
     }
 
     /// Returns the start of `key` in `database`, or `None` if the key does not exist.
@@ -177,7 +175,8 @@ impl RedisServer {
         mut state: ConnectionState,
         stop: CancellationToken,
     ) {
-        let _open = self.metrics.open_connection();
+        let metrics = &self.server.metrics;
+        let _open = metrics.open_connection();
         let quota = state.call().quota;
         let executor = state.executor().clone();
         let killed = state.killed();
@@ -190,7 +189,7 @@ impl RedisServer {
             None => {}
         }
         {
-            let mut connection = Connection::new(&mut *socket, quota, &executor, &self.metrics, stop);
+            let mut connection = Connection::new(&mut *socket, quota, &executor, metrics, stop);
             tokio::select! {
                 biased;
                 () = killed.cancelled() => {}

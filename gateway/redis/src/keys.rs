@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use flotilla_proto::kv_v1::op::{Delete, Kind};
 
+use super::arguments::is;
 use super::command::{Access, Command, Direct, Flags, Handler, Keys, quote};
 use super::error;
 use super::expiry::{self, Expiry, TimeForm};
@@ -128,9 +129,9 @@ fn copy(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
     let mut database = overlay.database();
     let mut options = args[3..].iter();
     while let Some(option) = options.next() {
-        if option.eq_ignore_ascii_case(b"replace") {
+        if is(option, "replace") {
             if_exists = IfExists::Replace;
-        } else if option.eq_ignore_ascii_case(b"db")
+        } else if is(option, "db")
             && let Some(index) = options.next()
         {
             database = error::database(index)?;
@@ -169,7 +170,6 @@ fn expire(overlay: &mut Overlay, args: &[Bytes], form: TimeForm) -> Result<Value
     const OPTIONS: [&str; 4] = ["nx", "xx", "gt", "lt"];
     let key = &args[1];
     let options = &args[3..];
-    let is = |option: &Bytes, name: &str| option.eq_ignore_ascii_case(name.as_bytes());
     if let Some(unknown) = options.iter().find(|option| !OPTIONS.iter().any(|name| is(option, name))) {
         return Err(
             Value::error(format!("ERR Unsupported option {}", quote(unknown, QUOTED_BYTES_MAX))).into()

@@ -128,7 +128,7 @@ impl RedisMetrics {
 
     /// Returns the number of clients that wait in a blocking command.
     pub fn blocked_clients(&self) -> u64 {
-        self.server.upgrade().map_or(0, |server| server.blocking.count() as u64)
+        self.server.upgrade().map_or(0, |server| server.executor.blocking().count() as u64)
     }
 
     /// Returns the number of pub/sub messages that could not be sent to a node, once for each such node.

@@ -15,7 +15,6 @@ use flotilla_server::auth::Permission;
 use flotilla_server::quota::{ClientQuota, MemoryPermit};
 use flotilla_types::keys::database_key;
 use futures::StreamExt;
-use futures::future::BoxFuture;
 
 use super::batch::{Action, AtomicBatch, BatchOutcome};
 use super::command::{Access, Command, Flags, Handler, Keys, Request};
@@ -31,9 +30,10 @@ const CONTROL: Flags = Flags::NOSCRIPT.union(Flags::FAST);
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new("multi", 1, Handler::Stateful(multi)).flags(CONTROL.union(Flags::NO_MULTI)),
-    Command::new("exec", 1, Handler::Async(exec)).flags(Flags::NOSCRIPT.union(Flags::IMMEDIATE)),
+    Command::new("exec", 1, Handler::Async(|state, _| Box::pin(exec(state))))
+        .flags(Flags::NOSCRIPT.union(Flags::IMMEDIATE)),
     Command::new("discard", 1, Handler::Stateful(discard)).flags(CONTROL.union(Flags::IMMEDIATE)),
-    Command::new("watch", -2, Handler::Async(watch))
+    Command::new("watch", -2, Handler::Async(|state, args| Box::pin(watch(state, args))))
         .flags(CONTROL.union(Flags::NO_MULTI))
         .keys(Keys::all(Access::Read)),
     Command::new("unwatch", 1, Handler::Stateful(unwatch)).flags(CONTROL),
@@ -169,19 +169,14 @@ fn unwatch(state: &mut ConnectionState, _: &[Bytes]) -> Value {
     Value::OK
 }
 
-fn watch<'a>(
-    state: &'a mut ConnectionState,
-    args: &'a [Bytes],
-) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    Box::pin(async move {
-        let executor = state.executor().clone();
-        let call = state.call();
-        let call = Call { deadline: Some(call.deadline()), ..call };
-        let keys: Vec<_> = args[1..].iter().map(|name| database_key(state.database(), name)).collect();
-        let result = state.transaction.watch(&executor, &call, &keys).await;
-        state.transaction.has_failed_watch |= result.is_err();
-        Ok(result.map_or_else(error::reply, |()| Value::OK))
-    })
+async fn watch(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, OutcomeUnknown> {
+    let executor = state.executor().clone();
+    let call = state.call();
+    let call = Call { deadline: Some(call.deadline()), ..call };
+    let keys: Vec<_> = args[1..].iter().map(|name| database_key(state.database(), name)).collect();
+    let result = state.transaction.watch(&executor, &call, &keys).await;
+    state.transaction.has_failed_watch |= result.is_err();
+    Ok(result.map_or_else(error::reply, |()| Value::OK))
 }
 
 /// What an `EXEC` keeps while its batch runs.
@@ -272,24 +267,22 @@ pub(super) fn admit_exec(state: &mut ConnectionState) -> Step {
 }
 
 /// Runs any other `EXEC`.
-fn exec<'a>(state: &'a mut ConnectionState, _: &'a [Bytes]) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    Box::pin(async move {
-        let (batch, mut exec) = match Exec::begin(state) {
-            Ok(begun) => begun,
-            Err(reply) => return Ok(reply),
-        };
-        let executor = state.executor().clone();
-        let outcome = Box::pin(executor.execute(&[batch])).await.pop().ok_or(OutcomeUnknown)?;
-        if matches!(outcome, BatchOutcome::Done(_)) {
-            for (index, database, request) in std::mem::take(&mut exec.deferred) {
-                state.select(database);
-                let reply = dispatch::run(state, request).await?;
-                exec.replies[index] = Some(reply);
-            }
-            state.select(exec.database);
+async fn exec(state: &mut ConnectionState) -> Result<Value, OutcomeUnknown> {
+    let (batch, mut exec) = match Exec::begin(state) {
+        Ok(begun) => begun,
+        Err(reply) => return Ok(reply),
+    };
+    let executor = state.executor().clone();
+    let outcome = Box::pin(executor.execute(&[batch])).await.pop().ok_or(OutcomeUnknown)?;
+    if matches!(outcome, BatchOutcome::Done(_)) {
+        for (index, database, request) in std::mem::take(&mut exec.deferred) {
+            state.select(database);
+            let reply = dispatch::run(state, request).await?;
+            exec.replies[index] = Some(reply);
         }
-        exec.reply(outcome)
-    })
+        state.select(exec.database);
+    }
+    exec.reply(outcome)
 }
 
 /// Returns the reply to an `EXEC` that had no effect because of the error `reply`.

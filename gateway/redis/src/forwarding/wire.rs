@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
+use flotilla_env::blocking::blocking_if;
 use flotilla_gateway::{Call, Error, Reason};
 use flotilla_proto::redis_v1::{Batch, Command, Outcome, Window};
 use flotilla_server::quota::ClientQuota;
@@ -18,7 +19,6 @@ use crate::blocking::Wait;
 use crate::command::{Handler, Request};
 use crate::script::Scripts;
 use crate::value::Value;
-use flotilla_env::blocking::blocking_if;
 
 /// More than the nesting of any reply.
 const DEPTH_MAX: usize = 128;

@@ -265,12 +265,8 @@ impl Overlay {
         &mut self.effects
     }
 
-    pub fn caller(&self) -> Option<&Caller> {
-        self.caller.as_ref()
-    }
-
     fn authenticated_caller(&self) -> Result<&Caller, Value> {
-        self.caller().ok_or_else(|| Value::error("NOAUTH Authentication required."))
+        self.caller.as_ref().ok_or_else(|| Value::error("NOAUTH Authentication required."))
     }
 
     /// Checks that the caller may read a key that the command does not declare.

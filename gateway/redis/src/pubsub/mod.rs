@@ -167,8 +167,7 @@ fn subscriber(state: &ConnectionState) -> &Arc<Subscriber> {
 fn subscribe(state: &ConnectionState, namespace: Namespace, args: &[Bytes]) -> Value {
     let subscriber = subscriber(state);
     let subscriptions = state.executor().outbox().subscriptions();
-    let topics = subscriptions.prepare(subscriber, &state.call(), namespace, &args[1..]);
-    let topics = match topics {
+    let topics = match subscriptions.prepare(subscriber, &state.call(), namespace, &args[1..]) {
         Ok(topics) => topics,
         Err(reply) => return reply,
     };

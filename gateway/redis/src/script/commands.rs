@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 
 use super::cache::{Cache, Origin};
 use super::{Mode, NamedBy, Scripts};
-use crate::command::{Command, Flags, Handler, Keys, Script};
+use crate::command::{Command, Flags, Handler, Keys, Script, ScriptHandler};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
 use crate::server::{answer, is_flush_mode};
@@ -44,11 +44,7 @@ const SUBCOMMANDS: &[Command] = &[
 
 type Prepared = Result<Arc<dyn Script>, Value>;
 
-const fn eval_command(
-    name: &'static str,
-    flags: Flags,
-    prepare: fn(&Scripts, &Caller, &[Bytes]) -> Prepared,
-) -> Command {
+const fn eval_command(name: &'static str, flags: Flags, prepare: ScriptHandler) -> Command {
     Command::new(name, -3, Handler::Script(prepare)).flags(flags).keys(Keys::Script)
 }
 

@@ -232,6 +232,7 @@ fn info(state: &mut ConnectionState, _: &[Bytes]) -> Value {
 pub(crate) fn serve(server: &Server, request: &ClientsRequest) -> ClientsResponse {
     let ids: BTreeSet<u64> = request.ids.iter().copied().collect();
     let users: BTreeSet<&[u8]> = request.users.iter().map(|user| &user[..]).collect();
+    let blocking = server.executor.blocking();
     let mut response = ClientsResponse::default();
     for record in server.clients.all() {
         let (client_type, flags) = if record.is_subscribed() { ("pubsub", "P") } else { ("normal", "N") };
@@ -247,12 +248,12 @@ pub(crate) fn serve(server: &Server, request: &ClientsRequest) -> ClientsRespons
                 record.killed.cancel();
                 true
             }
-            ClientAction::Unblock => server.blocking.unblock(record.id, Value::NullArray),
-            ClientAction::UnblockWithError => server.blocking.unblock(record.id, Value::error(UNBLOCKED)),
+            ClientAction::Unblock => blocking.unblock(record.id, Value::NullArray),
+            ClientAction::UnblockWithError => blocking.unblock(record.id, Value::error(UNBLOCKED)),
         };
         if has_applied {
             let flags = if flags == "N" && record.details.lock().is_read_only { "r" } else { flags };
-            let flags = if server.blocking.is_blocked(record.id) { "b" } else { flags };
+            let flags = if blocking.is_blocked(record.id) { "b" } else { flags };
             response.ids.push(record.id);
             response.lines.extend([record.describe().as_str(), " flags=", flags, "\n"]);
         }

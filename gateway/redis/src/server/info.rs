@@ -10,7 +10,6 @@ use flotilla_env::pausable_process::Process;
 use flotilla_env::platform;
 use flotilla_gateway::{Call, Error, Reason};
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
-use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::keyspace::{EXAMINED_KEYS_MAX, count_databases};
@@ -32,7 +31,7 @@ const SCANNED_KEYS_DEFAULT: usize = 1000;
 
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("function", -2, Handler::Subcommands(FUNCTION_SUBCOMMANDS)).flags(Flags::NOSCRIPT),
-    Command::new("info", -1, Handler::Async(info)),
+    Command::new("info", -1, Handler::Async(|state, args| Box::pin(info(state, args)))),
     Command::new("memory", -2, Handler::Subcommands(MEMORY_SUBCOMMANDS)),
     Command::new("time", 1, Handler::Data(time)).flags(Flags::FAST),
     Command::new("wait", 3, Handler::Stateful(|state, args| answer(wait(state, args)))),
@@ -48,36 +47,30 @@ const MEMORY_SUBCOMMANDS: &[Command] = &[Command::new("memory|usage", -3, Handle
 
 /// Answers `INFO`. Libraries send it on every new connection, so it must work while a group is down. It
 /// leaves the key counts out then, unless the request names their section.
-fn info<'a>(
-    state: &'a mut ConnectionState,
-    args: &'a [Bytes],
-) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    Box::pin(async move {
-        let names = |section: &str| args[1..].iter().any(|arg| is(arg, section));
-        let wants_all = names("all") || names("everything");
-        let wants_default = wants_all || args.len() == 1 || names("default");
-        let server = state.server();
-        let mut sections: Vec<(&str, String)> =
-            local_sections(state).into_iter().map(|(title, fields)| (title, field_lines(&fields))).collect();
-        sections.push(("Errorstats", error_lines(server)));
-        sections.retain(|(title, _)| wants_default || names(title));
-        if wants_all || names("commandstats") {
-            sections.push(("Commandstats", command_lines(server)));
+async fn info(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, OutcomeUnknown> {
+    let names = |section: &str| args[1..].iter().any(|arg| is(arg, section));
+    let wants_all = names("all") || names("everything");
+    let wants_default = wants_all || args.len() == 1 || names("default");
+    let server = state.server();
+    let mut sections: Vec<(&str, String)> =
+        local_sections(state).into_iter().map(|(title, fields)| (title, field_lines(&fields))).collect();
+    sections.push(("Errorstats", error_lines(server)));
+    sections.retain(|(title, _)| wants_default || names(title));
+    if wants_all || names("commandstats") {
+        sections.push(("Commandstats", command_lines(server)));
+    }
+    if names("keyspace") {
+        match keyspace_lines(server, &state.call(), EXAMINED_KEYS_MAX).await {
+            Ok(lines) => sections.push(("Keyspace", lines)),
+            Err(failure) => return Ok(error::reply(failure)),
         }
-        if names("keyspace") {
-            match keyspace_lines(server, &state.call(), EXAMINED_KEYS_MAX).await {
-                Ok(lines) => sections.push(("Keyspace", lines)),
-                Err(failure) => return Ok(error::reply(failure)),
-            }
-        } else if wants_default && *server.counts_keys_from.lock() <= Instant::now() {
-            let call = Call { deadline: Some(Instant::now() + COUNT_TIMEOUT), ..state.call() };
-            let lines = keyspace_lines(server, &call, SCANNED_KEYS_DEFAULT).await;
-            sections.extend(lines.ok().map(|lines| ("Keyspace", lines)));
-        }
-        let texts: Vec<String> =
-            sections.iter().map(|(title, lines)| format!("# {title}\r\n{lines}")).collect();
-        Ok(Value::text(texts.join("\r\n")))
-    })
+    } else if wants_default && *server.counts_keys_from.lock() <= Instant::now() {
+        let call = Call { deadline: Some(Instant::now() + COUNT_TIMEOUT), ..state.call() };
+        let lines = keyspace_lines(server, &call, SCANNED_KEYS_DEFAULT).await;
+        sections.extend(lines.ok().map(|lines| ("Keyspace", lines)));
+    }
+    let texts: Vec<String> = sections.iter().map(|(title, lines)| format!("# {title}\r\n{lines}")).collect();
+    Ok(Value::text(texts.join("\r\n")))
 }
 
 async fn keyspace_lines(server: &Server, call: &Call, scanned_max: usize) -> Result<String, Error> {
@@ -180,9 +173,9 @@ fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static s
     ];
     let clients = vec![
         ("connected_clients", server.clients.open_count().to_string()),
-        ("blocked_clients", server.blocking.count().to_string()),
+        ("blocked_clients", server.executor.blocking().count().to_string()),
         ("pubsub_clients", server.clients.subscribed_count().to_string()),
-        ("total_blocking_keys", server.blocking.key_count().to_string()),
+        ("total_blocking_keys", server.executor.blocking().key_count().to_string()),
     ];
     let memory = vec![
         ("used_memory_scripts", script_bytes.to_string()),

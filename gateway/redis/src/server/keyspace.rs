@@ -25,7 +25,7 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use super::glob::Glob;
-use super::{answer, audited, is, is_flush_mode, number};
+use super::{audited, is, is_flush_mode, number};
 use crate::command::{Command, Flags, Handler};
 use crate::connection_state::ConnectionState;
 use crate::error::{self, OutcomeUnknown};
@@ -51,11 +51,15 @@ const SCANS: Flags = Flags::NOSCRIPT.union(Flags::NO_MULTI);
 const FLUSHES: Flags = SCANS.union(Flags::WRITE);
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("dbsize", 1, Handler::Async(database_size)).flags(SCANS.union(Flags::READONLY)),
+    Command::new("dbsize", 1, Handler::Async(|state, _| Box::pin(database_size(state))))
+        .flags(SCANS.union(Flags::READONLY)),
     Command::new("flushall", -1, Handler::Async(flush)).flags(FLUSHES.union(Flags::ADMIN)),
     Command::new("flushdb", -1, Handler::Async(flush)).flags(FLUSHES),
-    Command::new("keys", 2, Handler::Async(keys)).flags(Flags::READONLY).in_batch(keys_in_batch),
-    Command::new("randomkey", 1, Handler::Async(random_key)).flags(SCANS.union(Flags::READONLY)),
+    Command::new("keys", 2, Handler::Async(|state, args| Box::pin(keys(state, args))))
+        .flags(Flags::READONLY)
+        .in_batch(keys_in_batch),
+    Command::new("randomkey", 1, Handler::Async(|state, _| Box::pin(random_key(state))))
+        .flags(SCANS.union(Flags::READONLY)),
 ];
 
 /// Returns the stored prefixes that cover exactly the keys of `database` whose names start with `wanted` and
@@ -83,15 +87,10 @@ pub(super) fn keys_request(prefix: &Bytes, limit: usize) -> v1::ScanRequest {
     v1::ScanRequest { prefix: prefix.clone(), limit, keys_only: true, ..v1::ScanRequest::default() }
 }
 
-fn keys<'a>(
-    state: &'a mut ConnectionState,
-    args: &'a [Bytes],
-) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    Box::pin(async move {
-        let glob = Glob::new(&args[1]);
-        let found = find_keys(state.server().gateway(), &state.call(), state.database(), &glob).await;
-        Ok(answer(found.map_err(error::reply)))
-    })
+async fn keys(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, OutcomeUnknown> {
+    let glob = Glob::new(&args[1]);
+    let found = find_keys(state.server().gateway(), &state.call(), state.database(), &glob).await;
+    Ok(found.unwrap_or_else(error::reply))
 }
 
 fn keys_in_batch(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
@@ -125,16 +124,10 @@ async fn find_keys(gateway: &Gateway, call: &Call, database: u8, glob: &Glob) ->
     }
 }
 
-fn random_key<'a>(
-    state: &'a mut ConnectionState,
-    _: &'a [Bytes],
-) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    Box::pin(async move {
-        let key = pick_key(state.server().gateway(), &state.call(), state.database()).await;
-        Ok(key.map_or_else(error::reply, |key| {
-            key.map_or(Value::Null, |key| Value::bulk(name_of(&key).to_vec()))
-        }))
-    })
+async fn random_key(state: &mut ConnectionState) -> Result<Value, OutcomeUnknown> {
+    let key = pick_key(state.server().gateway(), &state.call(), state.database()).await;
+    let reply = |key: Option<Bytes>| key.map_or(Value::Null, |key| Value::bulk(name_of(&key).to_vec()));
+    Ok(key.map_or_else(error::reply, reply))
 }
 
 /// Picks among the first keys of a random shard or, if that has none, among the first of all shards.
@@ -252,14 +245,9 @@ impl FoundKeys {
     }
 }
 
-fn database_size<'a>(
-    state: &'a mut ConnectionState,
-    _: &'a [Bytes],
-) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    Box::pin(async move {
-        let size = count_keys(state.server().gateway(), &state.call(), state.database()).await;
-        Ok(size.unwrap_or_else(error::reply))
-    })
+async fn database_size(state: &mut ConnectionState) -> Result<Value, OutcomeUnknown> {
+    let size = count_keys(state.server().gateway(), &state.call(), state.database()).await;
+    Ok(size.unwrap_or_else(error::reply))
 }
 
 /// Reduces the `totals` of the databases to the keys that the caller may read, and drops the empty ones. No

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(super) use self::client::ClientRecord;
-use super::blocking::Blocking;
+use super::arguments::is;
 use super::command;
 use super::connection_state::ConnectionState;
 use super::error::OutcomeUnknown;
@@ -54,7 +54,6 @@ pub(super) struct Server {
     pub executor: Executor,
     pub scripts: Scripts,
     pub access: Access,
-    pub blocking: Blocking,
     pub clients: client::Clients,
     pub metrics: Arc<RedisMetrics>,
     info: NodeInfo,
@@ -72,7 +71,6 @@ impl Server {
     pub fn new(executor: Executor, access: Access, info: NodeInfo) -> Arc<Self> {
         Arc::new_cyclic(|server| Self {
             scripts: Scripts::new(executor.gateway().env()),
-            blocking: executor.blocking().clone(),
             executor,
             access,
             clients: client::Clients::default(),
@@ -97,18 +95,13 @@ pub(super) fn answer(result: Result<Value, Value>) -> Value {
     result.unwrap_or_else(|error| error)
 }
 
-/// Returns whether `arg` is `word`, in any case.
-fn is(arg: &[u8], word: &str) -> bool {
-    arg.eq_ignore_ascii_case(word.as_bytes())
-}
-
 /// Returns the start of `arg`, for an error message.
 fn quote(arg: &[u8]) -> String {
     command::quote(arg, command::QUOTED_BYTES_MAX)
 }
 
 /// Returns a map with fixed names.
-fn map<const N: usize>(fields: [(&'static str, Value); N]) -> Value {
+pub(super) fn map(fields: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
     Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect())
 }
 

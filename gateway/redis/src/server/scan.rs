@@ -28,7 +28,6 @@ use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::split_database;
 use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::slot::shard_of_range;
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::glob::Glob;
@@ -60,7 +59,9 @@ const SINGLE_CALL_KEYS: usize = 100;
 const SHARDS_PER_CALL_MAX: usize = 16;
 
 pub(crate) const COMMANDS: &[Command] =
-    &[Command::new("scan", -2, Handler::Async(scan)).flags(Flags::READONLY).in_batch(scan_in_batch)];
+    &[Command::new("scan", -2, Handler::Async(|state, args| Box::pin(scan(state, args))))
+        .flags(Flags::READONLY)
+        .in_batch(scan_in_batch)];
 
 fn encode_cursor(position: u64, pass: u64, shard: u32) -> u64 {
     (((position << PASS_BITS) | pass) << SHARD_BITS) | u64::from(shard)
@@ -173,21 +174,16 @@ impl Arguments {
     }
 }
 
-fn scan<'a>(
-    state: &'a mut ConnectionState,
-    args: &'a [Bytes],
-) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    Box::pin(async move {
-        let arguments = match Arguments::parse(state.database(), args) {
-            Ok(arguments) => arguments,
-            Err(error) => return Ok(error),
-        };
-        let step = step(state.server(), &state.call(), &arguments).await.map_err(error::reply);
-        let reply = |(cursor, matches): (u64, Matches)| {
-            Value::Array(vec![Value::bulk(cursor.to_string()), Value::Array(matches.keys)])
-        };
-        Ok(answer(step.map(reply)))
-    })
+async fn scan(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, OutcomeUnknown> {
+    let arguments = match Arguments::parse(state.database(), args) {
+        Ok(arguments) => arguments,
+        Err(error) => return Ok(error),
+    };
+    let step = step(state.server(), &state.call(), &arguments).await.map_err(error::reply);
+    let reply = |(cursor, matches): (u64, Matches)| {
+        Value::Array(vec![Value::bulk(cursor.to_string()), Value::Array(matches.keys)])
+    };
+    Ok(answer(step.map(reply)))
 }
 
 /// Returns all keys and ends the iteration, whatever its cursor is.

@@ -50,7 +50,7 @@ const SUBCOMMANDS: &[Command] = &[
     Command::new("sentinel|get-master-addr-by-name", 3, Handler::Async(|it, args| ask(it, args, address)))
         .flags(FLAGS),
     Command::new("sentinel|master", 3, Handler::Async(|it, args| ask(it, args, master))).flags(FLAGS),
-    Command::new("sentinel|masters", 2, Handler::Async(masters)).flags(FLAGS),
+    Command::new("sentinel|masters", 2, Handler::Async(|state, _| Box::pin(masters(state)))).flags(FLAGS),
     Command::new("sentinel|replicas", 3, Handler::Async(|it, args| ask(it, args, replicas))).flags(FLAGS),
     Command::new("sentinel|sentinels", 3, Handler::Async(|it, args| ask(it, args, sentinels))).flags(FLAGS),
     Command::new("sentinel|slaves", 3, Handler::Async(|it, args| ask(it, args, replicas))).flags(FLAGS),
@@ -166,17 +166,12 @@ fn ask<'a>(
 
 /// Lists the default service, and one with the name of the connection. redis-py looks for its service in this
 /// list, and can tell a sentinel another name in no other way.
-fn masters<'a>(
-    state: &'a mut ConnectionState,
-    _: &'a [Bytes],
-) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
-    Box::pin(async move {
-        let mut services = vec![Bytes::from(DEFAULT_SERVICE)];
-        let name = state.record().details.lock().name.clone();
-        services.extend((!name.is_empty() && name != DEFAULT_SERVICE).then(|| name.into()));
-        let list = |layout| Value::Array(services.iter().map(|service| master(&layout, service)).collect());
-        Ok(super::answer(layout(state).await.map(list)))
-    })
+async fn masters(state: &mut ConnectionState) -> Result<Value, OutcomeUnknown> {
+    let mut services = vec![Bytes::from(DEFAULT_SERVICE)];
+    let name = state.record().details.lock().name.clone();
+    services.extend((!name.is_empty() && name != DEFAULT_SERVICE).then(|| name.into()));
+    let list = |layout| Value::Array(services.iter().map(|service| master(&layout, service)).collect());
+    Ok(super::answer(layout(state).await.map(list)))
 }
 
 fn address(layout: &Layout, service: &Bytes) -> Value {

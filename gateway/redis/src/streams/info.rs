@@ -8,14 +8,11 @@ use super::{entries_reply, no_group, no_key_or_group, parse_count, refuse_subcom
 use crate::arguments::{is, unlimited_if_zero};
 use crate::error;
 use crate::overlay::{Overlay, Stop};
+use crate::server::map;
 use crate::value::Value;
 
 /// The default `COUNT` of `XINFO STREAM FULL`.
 const FULL_COUNT: usize = 10;
-
-fn map(fields: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
-    Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect())
-}
 
 /// Returns how many entries were ever added up to `id`, in the cases in which Redis can tell.
 pub(super) fn entries_added_until(header: &Header, first_id: Id, id: Id) -> Option<i64> {
