@@ -100,12 +100,7 @@ impl BlockHeader {
     }
 
     fn u32_at(&self, offset: usize) -> u32 {
-        u32::from_le_bytes([
-            self.bytes[offset],
-            self.bytes[offset + 1],
-            self.bytes[offset + 2],
-            self.bytes[offset + 3],
-        ])
+        u32::from_le_bytes(std::array::from_fn(|index| self.bytes[offset + index]))
     }
 
     /// Returns the uncompressed size of the rows.

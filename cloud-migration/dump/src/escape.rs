@@ -7,38 +7,23 @@
 //! | other bytes below 0x20, 0x7f, invalid UTF-8, and a leading byte order mark | `\xNN` |
 //! | everything else | unchanged |
 
-use std::fmt;
-
 use hex::FromHex;
 
 /// The byte order mark of UTF-8. `import` drops it from the start of a line, unless it is escaped.
 pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// An invalid escape sequence.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(thiserror::Error, Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EscapeError {
     /// A backslash is followed by this byte instead of `\`, `t`, `n`, `r` or `x`.
+    #[error("unknown escape \\{}; valid escapes are \\\\ \\t \\n \\r \\xNN", .0.escape_ascii())]
     Unknown(u8),
     /// `\x` without two hexadecimal digits.
+    #[error("\\x must be followed by two hexadecimal digits")]
     InvalidHex,
     /// The text ends with a lone backslash.
+    #[error("trailing backslash; write \\\\ for a literal backslash")]
     TrailingBackslash,
-}
-
-impl fmt::Display for EscapeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unknown(byte) => {
-                write!(
-                    f,
-                    "unknown escape \\{}; valid escapes are \\\\ \\t \\n \\r \\xNN",
-                    byte.escape_ascii()
-                )
-            }
-            Self::InvalidHex => f.write_str("\\x must be followed by two hexadecimal digits"),
-            Self::TrailingBackslash => f.write_str("trailing backslash; write \\\\ for a literal backslash"),
-        }
-    }
 }
 
 /// Returns the escaped form of `bytes`.

@@ -8,6 +8,12 @@ use super::position::Position;
 /// The format version of the files, plans and manifests that this build writes, and the latest that it reads.
 pub const FORMAT: u32 = 2;
 
+/// The one field that the file headers and manifests of all formats have.
+#[derive(Deserialize)]
+pub(super) struct FormatVersion {
+    pub format: u32,
+}
+
 /// The first bytes of a file. As in PNG, they include a non-ASCII byte and line endings, so that a text-mode
 /// transfer is detected.
 pub(super) const MAGIC: [u8; 8] = *b"\x8dKVD\r\n\x1a\n";

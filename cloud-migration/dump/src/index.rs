@@ -26,18 +26,3 @@ pub fn encode(entries: &[IndexEntry]) -> Vec<u8> {
     }
     out
 }
-
-/// Decodes an index. Returns `None` if `input` is malformed or has trailing bytes.
-pub fn decode(mut input: &[u8]) -> Option<Vec<IndexEntry>> {
-    let count = varint::take(&mut input)?;
-    let mut entries = Vec::new();
-    for _ in 0..count {
-        let offset = varint::take(&mut input)?;
-        let raw_bytes = varint::take(&mut input)?;
-        let rows = varint::take(&mut input)?;
-        let length = usize::try_from(varint::take(&mut input)?).ok()?;
-        let first = Position(input.split_off(..length)?.to_vec());
-        entries.push(IndexEntry { offset, raw_bytes, rows, first });
-    }
-    input.is_empty().then_some(entries)
-}

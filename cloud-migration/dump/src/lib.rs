@@ -57,9 +57,7 @@ pub use chain::{Base, CONTINUOUS_PREFIX, ChainError, IncrementObject, Point, Sha
 pub use cipher::{Cipher, CipherError};
 pub use digest::{Digest, FileHasher, md5};
 pub use error::{DumpError, FileSection};
-pub use footer::Footer;
 pub use header::{FORMAT, FileHeader, ShardMetadata};
-pub use index::IndexEntry;
 pub use manifest::{MANIFEST_NAME, Manifest, ManifestAccess, ManifestError, ManifestFile};
 pub use plan::{DumpPlan, PLAN_NAME, PlannedFile};
 pub use position::Position;

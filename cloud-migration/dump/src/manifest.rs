@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::digest::Digest;
-use super::header::FORMAT;
+use super::header::{FORMAT, FormatVersion};
 use super::plan::position_range;
 use super::position::Position;
 use super::sums::Sums;
@@ -119,11 +119,6 @@ pub enum ManifestError {
     /// The manifest parses, but its totals, keys or ranges are invalid.
     #[error("{MANIFEST_NAME} is inconsistent: {0}; it is corrupt or was edited")]
     Inconsistent(String),
-}
-
-#[derive(Deserialize)]
-struct FormatVersion {
-    format: u32,
 }
 
 impl Manifest {

@@ -9,7 +9,7 @@ use super::block::{BLOCK_HEADER_BYTES, BlockHeader};
 use super::digest::FileHasher;
 use super::error::{DumpError, FileSection};
 use super::footer::{Footer, TAIL_BYTES, encode_tail};
-use super::header::{FORMAT, FileHeader, MAGIC};
+use super::header::{FORMAT, FileHeader, FormatVersion, MAGIC};
 use super::index::{self, IndexEntry};
 use super::position::Position;
 use super::row::{self, Row};
@@ -20,8 +20,6 @@ use super::writer::{FileSummary, is_before, set_position};
 /// A block whose checksum and row order have been verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Block {
-    /// The zero-based number of the block in its file.
-    pub number: u64,
     /// The rows, in ascending order. Never empty.
     pub rows: Vec<Row>,
 }
@@ -81,11 +79,10 @@ impl<'a> DumpReader<'a> {
         if self.summary.is_some() {
             return Ok(None);
         }
-        let number = self.index.len() as u64;
-        self.input.begin_section(FileSection::Block(number));
+        self.input.begin_section(FileSection::Block(self.index.len() as u64));
         let [tag] = self.input.read_array()?;
         if tag == Tag::Block as u8 {
-            return self.read_block(number).map(Some);
+            return self.read_block().map(Some);
         }
         if tag != Tag::Index as u8 {
             return Err(self.input.corrupt("expected a block or the index"));
@@ -101,16 +98,7 @@ impl<'a> DumpReader<'a> {
         self.summary.as_ref()
     }
 
-    /// Reads and verifies the rest of the file, discarding the rows, and returns its summary.
-    ///
-    /// # Errors
-    /// The same as [`next_block`](Self::next_block).
-    pub fn verify(mut self) -> Result<FileSummary, DumpError> {
-        while self.next_block()?.is_some() {}
-        Ok(self.summary.expect("next_block sets the summary before it returns None"))
-    }
-
-    fn read_block(&mut self, number: u64) -> Result<Block, DumpError> {
+    fn read_block(&mut self) -> Result<Block, DumpError> {
         let offset = self.input.section_offset;
         let mut bytes = [0; BLOCK_HEADER_BYTES];
         bytes[0] = Tag::Block as u8;
@@ -129,7 +117,7 @@ impl<'a> DumpReader<'a> {
         let rows_count = rows.len() as u64;
         self.raw_bytes += raw_bytes;
         self.index.push(IndexEntry { offset, raw_bytes, rows: rows_count, first });
-        Ok(Block { number, rows })
+        Ok(Block { rows })
     }
 
     fn decode_rows(&mut self, raw: &Bytes, count: u32) -> Result<Vec<Row>, DumpError> {
@@ -165,8 +153,8 @@ impl<'a> DumpReader<'a> {
     }
 
     fn check_index(&mut self, tag: u8) -> Result<(), DumpError> {
-        let payload = self.input.read_section_payload(tag)?;
-        if index::decode(&payload).is_none_or(|entries| entries != self.index) {
+        // An index has only one valid encoding.
+        if self.input.read_section_payload(tag)? != index::encode(&self.index) {
             return Err(self.input.corrupt("the index does not match the blocks"));
         }
         Ok(())
@@ -180,7 +168,8 @@ impl<'a> DumpReader<'a> {
         if tag != Tag::Footer as u8 {
             return Err(self.input.corrupt("expected the footer"));
         }
-        let found: Footer = self.input.read_json(tag)?;
+        let payload = self.input.read_section_payload(tag)?;
+        let found: Footer = self.input.decode(&payload)?;
         let expected = Footer {
             blocks: self.index.len() as u64,
             index_offset,
@@ -227,11 +216,6 @@ fn read_header(input: &mut HashingReader<'_>) -> Result<FileHeader, DumpError> {
         });
     }
     input.decode(&payload)
-}
-
-#[derive(serde::Deserialize)]
-struct FormatVersion {
-    format: u32,
 }
 
 /// Wraps the input to hash all bytes read and to track the location for error messages.
@@ -329,11 +313,6 @@ impl<'a> HashingReader<'a> {
 
     fn decode<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, DumpError> {
         serde_json::from_slice(payload).map_err(|error| self.corrupt(format!("invalid JSON: {error}")))
-    }
-
-    fn read_json<T: DeserializeOwned>(&mut self, tag: u8) -> Result<T, DumpError> {
-        let payload = self.read_section_payload(tag)?;
-        self.decode(&payload)
     }
 
     fn expect_eof(&mut self) -> Result<(), DumpError> {

@@ -2,8 +2,6 @@
 
 use std::io::{self, Write};
 
-use serde::{Deserialize, Serialize};
-
 use super::block::{BLOCK_TARGET_BYTES_MAX, BlockCompressor};
 use super::digest::{Digest, FileHasher};
 use super::error::DumpError;
@@ -17,7 +15,7 @@ use super::sums::Sums;
 
 /// The size, digest and row totals of a complete file. Writing and reading the same file give the same
 /// summary.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileSummary {
     /// The file size in bytes.
     pub length: u64,

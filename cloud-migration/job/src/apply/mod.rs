@@ -179,7 +179,5 @@ fn log_event(job: &mut Job, at_ms: u64, description: impl Into<String>) {
 
 /// Truncates `text` to at most `bytes_max` bytes, at a character boundary.
 fn truncate_utf8(text: &str, bytes_max: usize) -> String {
-    let fits = |end: &usize| *end <= bytes_max;
-    let end = text.char_indices().map(|(at, c)| at + c.len_utf8()).take_while(fits).last().unwrap_or(0);
-    text[..end].to_owned()
+    text[..text.floor_char_boundary(bytes_max)].to_owned()
 }

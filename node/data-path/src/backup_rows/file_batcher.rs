@@ -195,7 +195,7 @@ mod tests {
         let mut rows = vec![row(RowKind::Data); 4];
         rows.push(row(RowKind::Session));
         let mut batcher = FileBatcher::new(1, 0, 1, &[(ShardId(0), imported_batches)]);
-        batcher.add_block(Block { number: 0, rows });
+        batcher.add_block(Block { rows });
         let mut encoded: Vec<_> = std::iter::from_fn(|| batcher.next_batch()).collect();
         batcher.finish();
         encoded.extend(std::iter::from_fn(|| batcher.next_batch()));
