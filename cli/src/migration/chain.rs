@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use flotilla_dump::Manifest;
 use flotilla_env::duration::format_time_millis;
-use flotilla_objstore::{ChainReport, ObjstoreError, RestorableRange, Target, VerifyDepth, VerifyEvents};
+use flotilla_objstore::{ChainReport, ObjstoreError, RestorableRange, Target, VerifyDepth};
 use serde_json::{Value, json};
 
 use super::target::{self, TargetArgs, to_exit_error};
@@ -43,20 +43,18 @@ pub async fn verify(
     args: &TargetArgs,
     target: &Target,
     depth: VerifyDepth,
-    progress: impl VerifyEvents,
+    progress: Progress,
 ) -> Result<()> {
-    let check_dump =
-        async |dump: &Target, _: &Manifest| dump.verify(depth, &progress).await.map(|it| it.damaged);
+    let check_dump = async |dump: &Target, _: &Manifest| {
+        dump.verify(depth, |bytes| progress.advance(bytes)).await.map(|it| it.damaged)
+    };
     let ChainReport { ranges, damaged } = Box::pin(check(args, target, depth, check_dump)).await?;
     drop(progress);
     let deep = depth == VerifyDepth::Deep;
     if global.json {
-        let damaged: Vec<Value> = damaged
-            .iter()
-            .map(|(key, error)| json!({ "file": key, "code": error.code(), "message": error.to_string() }))
-            .collect();
         let chains = as_json(&args.url, &ranges);
         let valid = damaged.is_empty();
+        let damaged = super::verify::damage_json(&damaged);
         output::json(&json!({ "valid": valid, "deep": deep, "chains": chains, "damaged": damaged }))?;
     } else {
         output::raw(&[as_text(&ranges).as_bytes()])?;
@@ -83,7 +81,7 @@ async fn check(
 ) -> Result<ChainReport> {
     let mut report = ChainReport::default();
     let mut intact = Vec::new();
-    for base in target.read_bases(&mut report).await.map_err(|error| to_exit_error(&error))? {
+    for base in target.read_bases(&mut report).await.map_err(to_exit_error)? {
         let url = base.url(&args.url);
         let dump = target::open(&TargetArgs { url: url.clone(), ..args.clone() })?;
         let checked = async { check_dump(&dump, &dump.get_base_manifest(&url).await?).await };
@@ -91,11 +89,11 @@ async fn check(
             Ok(files) if files.is_empty() => intact.push(base),
             Ok(files) => report.damaged.extend(files.into_iter().map(|it| (base.name.clone(), it.1))),
             Err(error) if error.is_corruption() => report.damaged.push((base.name, error)),
-            Err(error) => return Err(to_exit_error(&error)),
+            Err(error) => return Err(to_exit_error(error)),
         }
     }
     for bases in intact.chunk_by(|a, b| a.chain == b.chain) {
-        target.verify_points(bases, depth, &mut report).await.map_err(|error| to_exit_error(&error))?;
+        target.verify_points(bases, depth, &mut report).await.map_err(to_exit_error)?;
     }
     Ok(report)
 }

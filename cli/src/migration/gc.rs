@@ -36,9 +36,9 @@ pub struct GcArgs {
 pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: GcArgs) -> Result<()> {
     let target = target::open(&args.target)?;
     let active = if args.no_cluster { BTreeSet::new() } else { active_prefixes(client).await? };
-    let orphans = target.find_orphans(&active).await.map_err(|error| target::to_exit_error(&error))?;
+    let orphans = target.find_orphans(&active).await.map_err(target::to_exit_error)?;
     if args.delete {
-        target.delete_orphans(&orphans).await.map_err(|error| target::to_exit_error(&error))?;
+        target.delete_orphans(&orphans).await.map_err(target::to_exit_error)?;
     }
     print_orphans(global, &orphans, args.delete)
 }

@@ -115,7 +115,7 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: RestoreArg
 /// # Errors
 /// Fails with exit code 3 if no node accepts the request, or if an interrupted restore makes no progress on
 /// any node within the client's timeout.
-pub async fn run_with_failover(
+async fn run_with_failover(
     client: &MigrationClient,
     endpoints: &[String],
     request: &RunRequest,
@@ -170,7 +170,7 @@ async fn attempt_on_node(
         Err(status) => return AttemptOutcome::NotStarted(FailedCall::new(&status, status.message())),
     };
     let mut last = RestoreProgress::default();
-    loop {
+    let reason = loop {
         match stream.message().await {
             Ok(Some(progress)) => {
                 // Without a terminal, print only one line per phase.
@@ -182,18 +182,11 @@ async fn attempt_on_node(
                 last = progress;
             }
             Ok(None) if last.done || !last.failure.is_empty() => return AttemptOutcome::Finished(last),
-            Ok(None) => {
-                let reason = "the node stopped before the restore finished".to_owned();
-                return AttemptOutcome::Interrupted { reason, position: (last.bytes, last.point_ms) };
-            }
-            Err(status) => {
-                return AttemptOutcome::Interrupted {
-                    reason: status.message().to_owned(),
-                    position: (last.bytes, last.point_ms),
-                };
-            }
+            Ok(None) => break "the node stopped before the restore finished".to_owned(),
+            Err(status) => break status.message().to_owned(),
         }
-    }
+    };
+    AttemptOutcome::Interrupted { reason, position: (last.bytes, last.point_ms) }
 }
 
 fn format_progress(progress: &RestoreProgress) -> String {

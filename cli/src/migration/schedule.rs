@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use flotilla_env::duration::format_time;
-use flotilla_proto::migration_v1::{
-    BackupSchedule, GetBackupsRequest, GetBackupsResponse, PreflightRequest, SetScheduleRequest,
-};
+use flotilla_proto::migration_v1::{BackupSchedule, GetBackupsRequest, PreflightRequest, SetScheduleRequest};
 use serde_json::json;
 
 use super::client::MigrationClient;
@@ -130,13 +128,8 @@ async fn set(client: &MigrationClient, schedule: Option<BackupSchedule>) -> Resu
     Ok(client.change("the change of the schedule", request).await?.count > 0)
 }
 
-/// Reads the state of the backups from the controller's leader.
-async fn get(client: &MigrationClient) -> Result<GetBackupsResponse> {
-    client.read(GetBackupsRequest { stale: false }).await
-}
-
 async fn show(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
-    let response = get(client).await?;
+    let response = client.read(GetBackupsRequest { stale: false }).await?;
     if global.json {
         return output::json(&backups::json(&response));
     }

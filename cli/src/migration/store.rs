@@ -56,11 +56,10 @@ pub struct StoreArgs {
 /// Runs `flotilla migration store` until SIGTERM or SIGINT.
 pub async fn run(global: &GlobalArgs, args: StoreArgs) -> Result<()> {
     start_logging(if args.log_json { Format::Json } else { Format::Text })?;
-    let credentials =
-        Credentials::load(args.credentials_file.as_deref()).map_err(|error| target::to_exit_error(&error))?;
+    let credentials = Credentials::load(args.credentials_file.as_deref()).map_err(target::to_exit_error)?;
     check_protected(&args, credentials.store_token())?;
     let options = ServerOptions { url_ttl: args.url_ttl, ..ServerOptions::new(args.bucket) };
-    let store = MigrationStore::new(&options, &credentials).map_err(|error| target::to_exit_error(&error))?;
+    let store = MigrationStore::new(&options, &credentials).map_err(target::to_exit_error)?;
     let listener =
         TcpListener::bind(args.listen).await.with_context(|| format!("cannot listen on {}", args.listen))?;
     let address = listener.local_addr()?;
@@ -79,7 +78,8 @@ pub async fn run(global: &GlobalArgs, args: StoreArgs) -> Result<()> {
         signals.next().await;
         stopping.cancel();
     });
-    store.serve(listener, stop).await.context("the migration store stopped")
+    store.serve(listener, stop).await;
+    Ok(())
 }
 
 /// Refuses to expose a store without a token by accident.

@@ -41,11 +41,11 @@ pub fn open(args: &TargetArgs) -> anyhow::Result<Target> {
         credentials_file: args.credentials_file.clone(),
         external_id: None,
     };
-    Target::open(&location, RequestOptions::default()).map_err(|error| to_exit_error(&error))
+    Target::open(&location, RequestOptions::default()).map_err(to_exit_error)
 }
 
 /// Converts an object store error to an error with the matching exit code.
-pub fn to_exit_error(error: &ObjstoreError) -> anyhow::Error {
+pub fn to_exit_error(error: ObjstoreError) -> anyhow::Error {
     let message = error.to_string();
     match error {
         ObjstoreError::Invalid(_) | ObjstoreError::Credentials(_) => exit::usage_error(message),

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use flotilla_dump::{Base, MANIFEST_NAME};
-use flotilla_objstore::{ObjstoreError, TargetAddress, VerifyDepth, VerifyEvents, VerifyReport};
+use flotilla_objstore::{ObjstoreError, TargetAddress, VerifyDepth, VerifyReport};
 use serde_json::{Value, json};
 
 use super::target::{self, TargetArgs};
@@ -22,35 +22,19 @@ pub struct VerifyArgs {
     deep: bool,
 }
 
-/// Adapts [`Progress`], which is not `Sync`, to [`VerifyEvents`].
-struct VerifyProgress(std::sync::Mutex<Progress>);
-
-impl VerifyProgress {
-    fn with(&self, update: impl FnOnce(&Progress)) {
-        // Poisoning is harmless, because the lock protects only the progress bar.
-        update(&self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
-    }
-}
-
-impl VerifyEvents for VerifyProgress {
-    fn bytes_verified(&self, bytes: u64) {
-        self.with(|progress| progress.advance(bytes));
-    }
-}
-
 /// Runs `flotilla backup verify`.
 pub async fn run(global: &GlobalArgs, args: VerifyArgs) -> Result<()> {
     let target = target::open(&args.target)?;
-    let progress = VerifyProgress(Progress::bytes(None).into());
+    let progress = Progress::bytes(None);
     let depth = if args.deep { VerifyDepth::Deep } else { VerifyDepth::Shallow };
-    let verified = target.verify(depth, &progress).await;
+    let verified = target.verify(depth, |bytes| progress.advance(bytes)).await;
     if matches!(verified, Err(ObjstoreError::NotFound { .. }))
         && !matches!(target.address(), TargetAddress::MigrationStore { .. })
-        && !target.list_objects(Base::PREFIX).await.map_err(|error| target::to_exit_error(&error))?.is_empty()
+        && !target.list_objects(Base::PREFIX).await.map_err(target::to_exit_error)?.is_empty()
     {
         return super::chain::verify(global, &args.target, &target, depth, progress).await;
     }
-    let verified = verified.map_err(|error| explain_error(&args.target.url, &error))?;
+    let verified = verified.map_err(|error| explain_error(&args.target.url, error))?;
     drop(progress);
     if global.json {
         output::json(&as_json(&verified))?
@@ -60,7 +44,7 @@ pub async fn run(global: &GlobalArgs, args: VerifyArgs) -> Result<()> {
     if verified.damaged.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }
 }
 
-fn explain_error(url: &str, error: &ObjstoreError) -> anyhow::Error {
+fn explain_error(url: &str, error: ObjstoreError) -> anyhow::Error {
     match error {
         ObjstoreError::NotFound { key } if key == MANIFEST_NAME => {
             let reason = "no backup was written here, or it did not finish";
@@ -70,12 +54,16 @@ fn explain_error(url: &str, error: &ObjstoreError) -> anyhow::Error {
     }
 }
 
-fn as_json(verified: &VerifyReport) -> Value {
-    let VerifyReport { manifest, damaged, sums } = verified;
-    let damaged: Vec<Value> = damaged
+/// Formats the key and the error of each damaged object.
+pub fn damage_json(damaged: &[(String, ObjstoreError)]) -> Value {
+    damaged
         .iter()
         .map(|(key, error)| json!({ "file": key, "code": error.code(), "message": error.to_string() }))
-        .collect();
+        .collect()
+}
+
+fn as_json(verified: &VerifyReport) -> Value {
+    let VerifyReport { manifest, damaged, sums } = verified;
     json!({
         "valid": damaged.is_empty(),
         "deep": sums.is_some(),
@@ -89,7 +77,7 @@ fn as_json(verified: &VerifyReport) -> Value {
         "bytes": manifest.bytes,
         "raw_bytes": manifest.raw_bytes,
         "sums": manifest.sums,
-        "damaged": damaged,
+        "damaged": damage_json(damaged),
     })
 }
 

@@ -12,10 +12,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use flotilla_dump::{Base, CONTINUOUS_PREFIX, ChainError, IncrementObject, Manifest, Point, ShardRows};
 use futures::{StreamExt, TryStreamExt};
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::error::ObjstoreError;
 use crate::target::{ListedObject, Target, WriteMode};
+use crate::upload::run_blocking;
 use crate::verify::VerifyDepth;
 
 /// The number of points whose increments are read, or of objects that are deleted, concurrently.
@@ -81,10 +81,7 @@ impl Target {
         let bytes = self.get(&key).await?;
         let object = object.clone();
         let decode = move || object.decode(&bytes).map_err(|error| ObjstoreError::Chain { key, error });
-        if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
-            return decode();
-        }
-        tokio::task::spawn_blocking(decode).await.unwrap_or(Err(ObjstoreError::Cancelled))
+        run_blocking(decode).await.unwrap_or(Err(ObjstoreError::Cancelled))
     }
 
     /// Reads the manifest of a base. Here the target is the base's dump, and `url` is its URL.
@@ -337,7 +334,7 @@ impl Target {
         let json = Bytes::from(point.to_json());
         match self.put(&key, json.clone(), WriteMode::CreateOnly).await {
             Err(ObjstoreError::Exists { .. }) if self.get(&key).await? == json => Ok(()),
-            other => other.map(drop),
+            other => other,
         }
     }
 
@@ -348,7 +345,7 @@ impl Target {
     pub async fn put_base(&self, base: &Base) -> Result<(), ObjstoreError> {
         match self.put(&Base::key(base.chain, base.job), base.to_json().into(), WriteMode::CreateOnly).await {
             Err(ObjstoreError::Exists { .. }) => Ok(()),
-            other => other.map(drop),
+            other => other,
         }
     }
 

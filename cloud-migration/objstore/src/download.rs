@@ -8,7 +8,7 @@
 
 use std::io::{self, Read};
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use flotilla_dump::{Block, DumpError, DumpReader, FileHeader, FileSummary, ManifestFile};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
@@ -68,7 +68,7 @@ impl Target {
     /// An interrupted download resumes from the last byte received.
     pub fn read_file(&self, file: &ManifestFile) -> DumpStream {
         let stop = CancellationToken::new();
-        let (bytes_tx, bytes_rx) = mpsc::channel(BYTE_QUEUE_CAPACITY);
+        let (bytes_tx, mut bytes_rx) = mpsc::channel(BYTE_QUEUE_CAPACITY);
         let (items_tx, items) = mpsc::channel(BLOCK_QUEUE_CAPACITY);
         let fetch = fetch(self.clone(), file.clone(), bytes_tx);
         tokio::spawn(stop.clone().run_until_cancelled_owned(fetch));
@@ -83,9 +83,9 @@ impl Target {
             let error_tx = items_tx.clone();
             let key = file.key.clone();
             let started = std::thread::Builder::new().name("flotilla-dump".to_owned()).spawn(move || {
-                let bytes = ChannelReader { chunks: bytes_rx, pending: Bytes::new() };
+                let chunks = std::iter::from_fn(move || bytes_rx.blocking_recv());
                 let mut emit = |item| items_tx.blocking_send(Ok(item)).map_err(|_| ObjstoreError::Cancelled);
-                if let Err(error) = decode(bytes, &keys, &file, &mut emit) {
+                if let Err(error) = decode(chunks, &keys, &file, &mut emit) {
                     // The send fails only if the stream was dropped, and then the error is of no interest.
                     let _ = items_tx.blocking_send(Err(error));
                 }
@@ -106,15 +106,12 @@ async fn decode_in_memory(
     file: ManifestFile,
     tx: mpsc::Sender<Result<DumpItem, ObjstoreError>>,
 ) {
-    let mut buffered = BufferedDownload::default();
+    let mut chunks = Vec::new();
     while let Some(chunk) = bytes.recv().await {
-        match chunk {
-            Ok(bytes) => buffered.bytes.extend_from_slice(&bytes),
-            Err(error) => buffered.error = Some(error),
-        }
+        chunks.push(chunk);
     }
     let mut items = Vec::new();
-    let decoded = decode(buffered, &keys, &file, &mut |item| {
+    let decoded = decode(chunks.into_iter(), &keys, &file, &mut |item| {
         items.push(Ok(item));
         Ok(())
     });
@@ -175,12 +172,13 @@ async fn fetch_from(
 }
 
 fn decode(
-    mut bytes: impl Read,
+    chunks: impl Iterator<Item = Result<Bytes, ObjstoreError>>,
     keys: &Keyring,
     file: &ManifestFile,
     emit: &mut impl FnMut(DumpItem) -> Result<(), ObjstoreError>,
 ) -> Result<(), ObjstoreError> {
     let read_error = |source: io::Error| ObjstoreError::from_io(&file.key, source);
+    let mut bytes = ChunkReader { chunks, pending: Bytes::new() };
     let mut header = Vec::new();
     bytes.by_ref().take(HEADER_BYTES as u64).read_to_end(&mut header).map_err(read_error)?;
     let stored = Read::chain(header.as_slice(), bytes);
@@ -234,16 +232,16 @@ fn ensure_matches(file: &ManifestFile, same: bool, detail: &str) -> Result<(), O
     Err(ObjstoreError::ManifestMismatch { key: file.key.clone(), detail: detail.to_owned() })
 }
 
-/// Adapts a channel of chunks to a blocking [`Read`].
-struct ChannelReader {
-    chunks: mpsc::Receiver<Result<Bytes, ObjstoreError>>,
+/// Adapts the chunks of a download, and the error that may end them, to [`Read`].
+struct ChunkReader<I> {
+    chunks: I,
     pending: Bytes,
 }
 
-impl Read for ChannelReader {
+impl<I: Iterator<Item = Result<Bytes, ObjstoreError>>> Read for ChunkReader<I> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.pending.is_empty() {
-            match self.chunks.blocking_recv() {
+            match self.chunks.next() {
                 None => return Ok(0),
                 Some(Ok(bytes)) => self.pending = bytes,
                 Some(Err(error)) => return Err(io::Error::other(error)),
@@ -251,26 +249,6 @@ impl Read for ChannelReader {
         }
         let bytes = self.pending.len().min(out.len());
         self.pending.copy_to_slice(&mut out[..bytes]);
-        Ok(bytes)
-    }
-}
-
-/// A [`Read`] that yields the downloaded bytes and then the error, if any, that ended the download.
-#[derive(Default)]
-struct BufferedDownload {
-    bytes: BytesMut,
-    error: Option<ObjstoreError>,
-}
-
-impl Read for BufferedDownload {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.bytes.len().min(out.len());
-        if bytes == 0
-            && let Some(error) = self.error.take()
-        {
-            return Err(io::Error::other(error));
-        }
-        self.bytes.split_to(bytes).copy_to_slice(&mut out[..bytes]);
         Ok(bytes)
     }
 }

@@ -80,8 +80,7 @@ pub use target::{
     Target, WriteMode,
 };
 pub use upload::{
-    LocalFile, LocalFiles, MultipartUpload, NoopUploadEvents, OpenUpload, PART_BYTES_MAX, PART_BYTES_MIN,
-    PARTS_MAX, ResumeState, SystemFiles, UploadEvents, UploadJob, UploadLimits, UploadedObject, Uploader,
-    part_bytes,
+    LocalFile, LocalFiles, MultipartUpload, OpenUpload, PART_BYTES_MAX, PART_BYTES_MIN, PARTS_MAX,
+    ResumeState, SystemFiles, UploadEvents, UploadJob, UploadLimits, UploadedObject, Uploader, part_bytes,
 };
-pub use verify::{NoopVerifyEvents, VerifyDepth, VerifyEvents, VerifyReport};
+pub use verify::{VerifyDepth, VerifyReport};

@@ -1,8 +1,7 @@
 //! Verifies a stored dump against its manifest, without a cluster.
 
-use flotilla_dump::{Manifest, ManifestFile, Sums};
-use futures::StreamExt;
-use futures::future::BoxFuture;
+use flotilla_dump::{MANIFEST_NAME, Manifest, ManifestFile, Sums};
+use futures::{StreamExt, TryStreamExt};
 
 use crate::download::DumpItem;
 use crate::error::ObjstoreError;
@@ -31,24 +30,6 @@ enum Etags {
     Ignore,
 }
 
-/// Progress callbacks for [`Target::verify`].
-pub trait VerifyEvents: Sync {
-    /// Called for each verified block, with the total size of its keys and values. Deep verification only.
-    fn bytes_verified(&self, _bytes: u64) {}
-
-    /// Called when a file passes verification.
-    fn file_valid(&self, _file: &ManifestFile) {}
-
-    /// Called when a file is missing or corrupt.
-    fn file_damaged(&self, _file: &ManifestFile, _error: &ObjstoreError) {}
-}
-
-/// A [`VerifyEvents`] implementation that ignores all events.
-#[derive(Clone, Copy, Debug)]
-pub struct NoopVerifyEvents;
-
-impl VerifyEvents for NoopVerifyEvents {}
-
 /// The result of [`Target::verify`].
 #[derive(Debug)]
 pub struct VerifyReport {
@@ -61,55 +42,43 @@ pub struct VerifyReport {
 }
 
 impl Target {
-    /// Verifies every file of the dump and reports all that are missing or corrupt.
+    /// Verifies every file of the dump and reports all that are missing or corrupt. A deep verification
+    /// calls `on_bytes` with the total size of the keys and values of each block.
     ///
     /// # Errors
     /// Fails only if verification cannot be carried out: with an error of [`Self::get_manifest`], or with an
     /// error for which [`ObjstoreError::is_corruption`] is false. Damaged files are listed in the report.
-    pub fn verify<'a>(
-        &'a self,
+    pub async fn verify(
+        &self,
         depth: VerifyDepth,
-        events: &'a dyn VerifyEvents,
-    ) -> BoxFuture<'a, Result<VerifyReport, ObjstoreError>> {
-        Box::pin(async move {
-            let deep = depth == VerifyDepth::Deep;
-            let manifest = self.get_manifest().await?;
-            let mut damaged = Vec::new();
-            let mut sums = Sums::default();
-            // Each future owns its `ManifestFile`. Otherwise the enclosing future would not be `Send`.
-            let check = |file: ManifestFile| async move {
-                let result = self.verify_file(&file, depth, events).await;
-                (file, result)
-            };
-            let checks: Vec<_> = manifest.files.iter().cloned().map(check).collect();
-            let mut checks = futures::stream::iter(checks).buffered(if deep {
-                READ_CONCURRENCY
-            } else {
-                HEAD_CONCURRENCY
-            });
-            while let Some((file, result)) = checks.next().await {
-                match result {
-                    Ok(result) => {
-                        sums.add(&result);
-                        events.file_valid(&file);
-                    }
-                    Err(error) if error.is_corruption() => {
-                        events.file_damaged(&file, &error);
-                        damaged.push((file.key.clone(), error));
-                    }
-                    Err(error) => return Err(error),
-                }
+        on_bytes: impl Fn(u64),
+    ) -> Result<VerifyReport, ObjstoreError> {
+        let deep = depth == VerifyDepth::Deep;
+        let manifest = self.get_manifest().await?;
+        let mut damaged = Vec::new();
+        let mut sums = Sums::default();
+        let on_bytes = &on_bytes;
+        // Each future owns its `ManifestFile`. Otherwise the enclosing future would not be `Send`.
+        let check = |file: ManifestFile| async move {
+            let result = self.verify_file(&file, depth, on_bytes).await;
+            (file.key, result)
+        };
+        let checks: Vec<_> = manifest.files.iter().cloned().map(check).collect();
+        let concurrency = if deep { READ_CONCURRENCY } else { HEAD_CONCURRENCY };
+        let mut checks = futures::stream::iter(checks).buffered(concurrency);
+        while let Some((key, result)) = checks.next().await {
+            match result {
+                Ok(file_sums) => sums.add(&file_sums),
+                Err(error) if error.is_corruption() => damaged.push((key, error)),
+                Err(error) => return Err(error),
             }
-            drop(checks);
-            if deep && damaged.is_empty() && sums != manifest.sums {
-                let detail = "the total row counts or checksums do not match the manifest".to_owned();
-                damaged.push((
-                    "MANIFEST.json".to_owned(),
-                    ObjstoreError::ManifestMismatch { key: "MANIFEST.json".to_owned(), detail },
-                ));
-            }
-            Ok(VerifyReport { manifest, damaged, sums: deep.then_some(sums) })
-        })
+        }
+        if deep && damaged.is_empty() && sums != manifest.sums {
+            let key = MANIFEST_NAME.to_owned();
+            let detail = "the total row counts or checksums do not match the manifest".to_owned();
+            damaged.push((key.clone(), ObjstoreError::ManifestMismatch { key, detail }));
+        }
+        Ok(VerifyReport { manifest, damaged, sums: deep.then_some(sums) })
     }
 
     /// Checks that every file in `manifest` exists with the listed size. This also works for a dump that was
@@ -137,11 +106,7 @@ impl Target {
             .cloned()
             .map(|file| async move { self.check_file_metadata(&file, etags).await })
             .collect();
-        let mut checks = futures::stream::iter(checks).buffered(HEAD_CONCURRENCY);
-        while let Some(result) = checks.next().await {
-            result?;
-        }
-        Ok(())
+        futures::stream::iter(checks).buffered(HEAD_CONCURRENCY).try_collect().await
     }
 
     async fn check_file_metadata(&self, file: &ManifestFile, etags: Etags) -> Result<(), ObjstoreError> {
@@ -166,10 +131,8 @@ impl Target {
         &self,
         file: &ManifestFile,
         depth: VerifyDepth,
-        events: &dyn VerifyEvents,
+        on_bytes: impl Fn(u64),
     ) -> Result<Sums, ObjstoreError> {
-        let mismatch =
-            |detail: String| Err(ObjstoreError::ManifestMismatch { key: file.key.clone(), detail });
         if depth == VerifyDepth::Shallow {
             self.check_file_metadata(file, Etags::Compare).await?;
             return Ok(file.sums);
@@ -181,13 +144,12 @@ impl Target {
             match item {
                 DumpItem::Header(_) => {}
                 DumpItem::Rows(block) => {
-                    events.bytes_verified(
-                        block.rows.iter().map(|row| (row.key.len() + row.value.len()) as u64).sum(),
-                    );
+                    on_bytes(block.rows.iter().map(|row| (row.key.len() + row.value.len()) as u64).sum());
                 }
                 DumpItem::End(summary) => return Ok(summary.sums),
             }
         }
-        mismatch("unexpected end of file".to_owned())
+        let detail = "unexpected end of file".to_owned();
+        Err(ObjstoreError::ManifestMismatch { key: file.key.clone(), detail })
     }
 }

@@ -217,7 +217,7 @@ impl UploadEvents for UploadRecorder {
         Ok(())
     }
 
-    fn part_done(&self, number: u32, etag: &str, _: u64) {
+    fn part_done(&self, number: u32, etag: &str) {
         self.pending_parts.lock().push(UploadedPart { number, etag: etag.to_owned() });
     }
 

@@ -1,6 +1,7 @@
 //! The migration store's request handlers.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -33,13 +34,13 @@ const FILE_PATH_BYTES_MAX: usize = 512;
 const UPLOAD_ID_BYTES_MAX: usize = 1024;
 
 type ApiResult<T> = Result<Json<T>, ApiError>;
-type StoreState = State<MigrationStore>;
+type StoreState = State<Arc<MigrationStore>>;
 
 /// Checks that the client is authorized and that the bucket can be listed, written and read.
 pub async fn status(State(store): StoreState, headers: HeaderMap) -> ApiResult<serde_json::Value> {
     store.authorize(&headers)?;
     store.bucket().check_listable().await?;
-    store.inner.target.probe_write().await?;
+    store.target.probe_write().await?;
     Ok(Json(serde_json::json!({ "status": "ready" })))
 }
 
@@ -49,8 +50,8 @@ pub async fn create(State(store): StoreState, headers: HeaderMap) -> ApiResult<C
     let id = format!("{:032x}", rand::rng().random::<u128>());
     // The id is unique, so an unconditional write is safe. A create-only write would fail if it were retried
     // after a lost response.
-    store.inner.target.put(&format!("{id}/{CREATED_MARKER}"), "{}".into(), WriteMode::Overwrite).await?;
-    cache_id(&store.inner.known_ids, &id);
+    store.target.put(&format!("{id}/{CREATED_MARKER}"), "{}".into(), WriteMode::Overwrite).await?;
+    cache_id(&store.known_ids, &id);
     let upload_url = store.sign(&S3Op::Put, &id, SINGLE_FILE_NAME).await?;
     tracing::info!("store migration created");
     Ok(Json(CreateMigrationResponse { id, upload_url }))
@@ -139,17 +140,17 @@ pub async fn seal(
 ) -> ApiResult<serde_json::Value> {
     store.authorize(&headers)?;
     store.ensure_exists(&id).await?;
-    let target = &store.inner.target;
+    let target = &store.target;
     let candidates = [MANIFEST_NAME, SINGLE_FILE_NAME].map(|name| format!("{id}/{name}"));
     if target.head(&candidates[0]).await?.is_none() && target.head(&candidates[1]).await?.is_none() {
         let detail = format!("cannot seal the upload: upload {MANIFEST_NAME} or {SINGLE_FILE_NAME} first");
         return Err(ApiError::new(StatusCode::CONFLICT, "Incomplete", detail));
     }
     match target.put(&format!("{id}/{SEALED_MARKER}"), "{}".into(), WriteMode::CreateOnly).await {
-        Ok(_) | Err(ObjstoreError::Exists { .. }) => {}
+        Ok(()) | Err(ObjstoreError::Exists { .. }) => {}
         Err(error) => return Err(error.into()),
     }
-    cache_id(&store.inner.sealed_ids, &id);
+    cache_id(&store.sealed_ids, &id);
     tracing::info!("store migration sealed");
     Ok(Json(serde_json::json!({ "status": "uploaded" })))
 }
@@ -157,7 +158,7 @@ pub async fn seal(
 impl MigrationStore {
     /// Checks the request's bearer token, if this migration store requires one.
     fn authorize(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        let Some(token) = &self.inner.token else { return Ok(()) };
+        let Some(token) = &self.token else { return Ok(()) };
         let presented = headers.get(AUTHORIZATION).map_or(&b""[..], |value| value.as_bytes());
         let expected = format!("Bearer {}", token.0);
         // Compare in constant time, so that timing reveals at most the token's length.
@@ -173,24 +174,24 @@ impl MigrationStore {
 
     async fn ensure_exists(&self, id: &str) -> Result<(), ApiError> {
         validate_id(id)?;
-        if self.inner.known_ids.lock().contains(id) {
+        if self.known_ids.lock().contains(id) {
             return Ok(());
         }
-        if self.inner.target.head(&format!("{id}/{CREATED_MARKER}")).await?.is_none() {
+        if self.target.head(&format!("{id}/{CREATED_MARKER}")).await?.is_none() {
             return Err(ApiError::new(
                 StatusCode::NOT_FOUND,
                 "NoSuchMigration",
                 "unknown store migration id",
             ));
         }
-        cache_id(&self.inner.known_ids, id);
+        cache_id(&self.known_ids, id);
         Ok(())
     }
 
     async fn ensure_writable(&self, id: &str) -> Result<(), ApiError> {
         self.ensure_exists(id).await?;
-        let sealed = self.inner.sealed_ids.lock().contains(id);
-        if sealed || self.inner.target.head(&format!("{id}/{SEALED_MARKER}")).await?.is_some() {
+        let sealed = self.sealed_ids.lock().contains(id);
+        if sealed || self.target.head(&format!("{id}/{SEALED_MARKER}")).await?.is_some() {
             let detail = "the store migration is sealed and read-only";
             return Err(ApiError::new(StatusCode::CONFLICT, "Sealed", detail));
         }
@@ -198,11 +199,11 @@ impl MigrationStore {
     }
 
     fn bucket(&self) -> &Bucket {
-        self.inner.target.bucket().expect("`new` accepts only a bucket")
+        self.target.bucket().expect("`new` accepts only a bucket")
     }
 
     async fn sign(&self, op: &S3Op<'_>, id: &str, file: &str) -> Result<String, ApiError> {
-        let url = self.bucket().presign(op, &format!("{id}/{file}"), self.inner.url_ttl).await?;
+        let url = self.bucket().presign(op, &format!("{id}/{file}"), self.url_ttl).await?;
         Ok(url.into())
     }
 }

@@ -33,7 +33,6 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::{get, post, put};
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -72,13 +71,8 @@ impl ServerOptions {
 }
 
 /// An HTTP service that issues presigned URLs for a bucket, so that its clients need no S3 credentials.
-#[derive(Clone, Debug)]
-pub struct MigrationStore {
-    inner: Arc<Inner>,
-}
-
 #[derive(Debug)]
-struct Inner {
+pub struct MigrationStore {
     target: Target,
     url_ttl: Duration,
     token: Option<Token>,
@@ -113,25 +107,14 @@ impl MigrationStore {
         };
         let target = Target::with_credentials(&location, credentials, options.requests)?;
         let token = credentials.store_token().map(|token| Token(token.to_owned()));
-        let known_ids = Mutex::default();
-        let sealed_ids = Mutex::default();
-        let inner = Inner { target, url_ttl: options.url_ttl, token, known_ids, sealed_ids };
-        Ok(Self { inner: Arc::new(inner) })
+        let url_ttl = options.url_ttl;
+        Ok(Self { target, url_ttl, token, known_ids: Mutex::default(), sealed_ids: Mutex::default() })
     }
 
     /// Serves requests until `stop` is cancelled, then gives requests in flight up to 30 s to finish.
-    ///
-    /// # Errors
-    /// Currently never fails: accept errors are retried, and a connection error closes only that connection.
-    pub fn serve(
-        self,
-        listener: TcpListener,
-        stop: CancellationToken,
-    ) -> BoxFuture<'static, std::io::Result<()>> {
-        Box::pin(async move {
-            accept::serve(listener, self.router(), &stop).await;
-            Ok(())
-        })
+    /// Accept errors are retried, and a connection error closes only that connection.
+    pub async fn serve(self, listener: TcpListener, stop: CancellationToken) {
+        accept::serve(listener, self.router(), &stop).await;
     }
 
     fn router(self) -> Router {
@@ -142,7 +125,7 @@ impl MigrationStore {
             .route(&format!("{STORE_PATH}/{{id}}/urls"), post(handlers::presign_url))
             .route(&format!("{STORE_PATH}/{{id}}/uploaded"), put(handlers::seal))
             .layer(axum::extract::DefaultBodyLimit::max(REQUEST_BYTES_MAX))
-            .with_state(self)
+            .with_state(Arc::new(self))
     }
 }
 

@@ -17,13 +17,8 @@ use crate::upload::{OpenUpload, UploadedObject};
 /// error](ObjstoreError#request-errors) or with [`ObjstoreError::Directory`].
 #[async_trait]
 pub trait Backend: std::fmt::Debug + Send + Sync {
-    /// Writes a small object on behalf of [`Target::put`](crate::Target::put), and returns its ETag.
-    async fn put_stored(
-        &self,
-        key: &str,
-        bytes: StoredBytes,
-        mode: WriteMode,
-    ) -> Result<String, ObjstoreError>;
+    /// Writes a small object on behalf of [`Target::put`](crate::Target::put).
+    async fn put_stored(&self, key: &str, bytes: StoredBytes, mode: WriteMode) -> Result<(), ObjstoreError>;
 
     /// Stores a local file on behalf of [`Uploader::upload`](crate::Uploader::upload).
     async fn put_file(&self, upload: OpenUpload<'_>) -> Result<UploadedObject, ObjstoreError>;
@@ -115,8 +110,6 @@ pub struct ListedObject {
     pub key: String,
     /// The size in bytes.
     pub size: u64,
-    /// The ETag, verbatim.
-    pub etag: String,
 }
 
 /// An incomplete multipart upload in a listing.

@@ -227,13 +227,8 @@ impl Bucket {
 
 #[async_trait]
 impl Backend for Bucket {
-    async fn put_stored(
-        &self,
-        key: &str,
-        bytes: StoredBytes,
-        mode: WriteMode,
-    ) -> Result<String, ObjstoreError> {
-        self.send(S3Op::Put, key, || self.put_once(key, bytes.0.clone(), mode)).await
+    async fn put_stored(&self, key: &str, bytes: StoredBytes, mode: WriteMode) -> Result<(), ObjstoreError> {
+        self.send(S3Op::Put, key, || self.put_once(key, bytes.0.clone(), mode)).await.map(drop)
     }
 
     async fn put_file(&self, upload: OpenUpload<'_>) -> Result<UploadedObject, ObjstoreError> {
@@ -290,7 +285,7 @@ impl Backend for Bucket {
             let page = self.list_page(prefix, token.as_deref()).await?;
             found.extend(page.result.objects.into_iter().filter_map(|object| {
                 let key = self.relative_key(object.location.as_ref(), prefix)?;
-                Some(ListedObject { key, size: object.size, etag: object.e_tag.unwrap_or_default() })
+                Some(ListedObject { key, size: object.size })
             }));
             token = page.page_token.filter(|next| !next.is_empty() && Some(next) != token.as_ref());
             if token.is_none() || found.len() >= count {

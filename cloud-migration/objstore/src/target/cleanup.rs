@@ -1,8 +1,9 @@
 //! Cleans up a migration directory.
 
 use flotilla_dump::MANIFEST_NAME;
+use futures::{StreamExt, TryStreamExt, stream};
 
-use super::{ListedObject, ListedUpload, Target};
+use super::{ListedUpload, Target};
 use crate::error::ObjstoreError;
 use crate::retry::FailureClass;
 
@@ -30,11 +31,8 @@ impl Target {
                 return Ok(aborted);
             }
             aborted += uploads.len() as u64;
-            let abort = |upload: ListedUpload| {
-                let target = self.clone();
-                async move { target.abort_upload(&upload.key, &upload.upload_id).await }
-            };
-            for_each_concurrently(uploads, abort).await?;
+            let aborts: Vec<_> = uploads.iter().map(|it| self.abort_upload(&it.key, &it.upload_id)).collect();
+            stream::iter(aborts).buffer_unordered(CLEANUP_CONCURRENCY).try_collect::<()>().await?;
         }
         let message = format!("uploads are still listed after {ABORT_ROUNDS_MAX} attempts");
         Err(ObjstoreError::Busy { operation: "aborting multipart uploads".to_owned(), message })
@@ -81,13 +79,9 @@ impl Target {
             }
         }
         let objects = self.list_objects(&format!("{prefix}/")).await?;
-        let count = objects.len() as u64;
-        let delete = |object: ListedObject| {
-            let target = self.clone();
-            async move { target.delete(&object.key).await }
-        };
-        for_each_concurrently(objects, delete).await?;
-        Ok(count)
+        let deletes: Vec<_> = objects.iter().map(|object| self.delete(&object.key)).collect();
+        stream::iter(deletes).buffer_unordered(CLEANUP_CONCURRENCY).try_collect::<()>().await?;
+        Ok(objects.len() as u64)
     }
 
     /// Returns true if the manifest lists a file in the directory `prefix`. A missing or invalid manifest
@@ -107,16 +101,4 @@ impl Target {
             Err(error) => Err(error),
         }
     }
-}
-
-/// Runs `action` on all items with bounded concurrency and stops at the first error.
-///
-/// `action` returns an owned future, because one that borrows through an `AsyncFn` would not be `Send`.
-async fn for_each_concurrently<T, Fut>(items: Vec<T>, action: impl Fn(T) -> Fut) -> Result<(), ObjstoreError>
-where
-    Fut: Future<Output = Result<(), ObjstoreError>>,
-{
-    use futures::{StreamExt, TryStreamExt};
-    let work: Vec<Fut> = items.into_iter().map(action).collect();
-    futures::stream::iter(work).buffer_unordered(CLEANUP_CONCURRENCY).try_collect().await
 }

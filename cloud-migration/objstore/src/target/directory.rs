@@ -145,12 +145,7 @@ impl Directory {
 
 #[async_trait]
 impl Backend for Directory {
-    async fn put_stored(
-        &self,
-        key: &str,
-        bytes: StoredBytes,
-        mode: WriteMode,
-    ) -> Result<String, ObjstoreError> {
+    async fn put_stored(&self, key: &str, bytes: StoredBytes, mode: WriteMode) -> Result<(), ObjstoreError> {
         let write = move |root: &Path, path| {
             let mut partial = PartialFile::create(root, path)?;
             partial.write(&bytes.0)?;
@@ -162,7 +157,7 @@ impl Backend for Directory {
             {
                 Err(ObjstoreError::Exists { key: key.to_owned() })
             }
-            other => other.map(|()| String::new()),
+            other => other,
         }
     }
 
@@ -230,7 +225,7 @@ impl Backend for Directory {
         count: usize,
     ) -> Result<Vec<ListedObject>, ObjstoreError> {
         let files = self.list(prefix, count).await?.into_iter().filter(|(key, _)| is_dump_file(key));
-        Ok(files.map(|(key, size)| ListedObject { key, size, etag: String::new() }).collect())
+        Ok(files.map(|(key, size)| ListedObject { key, size }).collect())
     }
 
     async fn list_uploads(&self, prefix: &str) -> Result<Vec<ListedUpload>, ObjstoreError> {

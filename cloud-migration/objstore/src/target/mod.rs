@@ -157,7 +157,7 @@ impl Target {
     /// # Errors
     /// Fails as [`Credentials::load`] and [`Self::with_credentials`] do.
     pub fn open(location: &Location, options: RequestOptions) -> Result<Self, ObjstoreError> {
-        Self::open_in_roots(location, options, None)
+        Self::with_credentials(location, &Credentials::load(location.credentials_file.as_deref())?, options)
     }
 
     /// Like [`Self::open`], for a location that a remote caller has chosen. If it is a directory outside the
@@ -171,20 +171,11 @@ impl Target {
         options: RequestOptions,
         roots: Arc<[PathBuf]>,
     ) -> Result<Self, ObjstoreError> {
-        Self::open_in_roots(location, options, Some(roots))
-    }
-
-    fn open_in_roots(
-        location: &Location,
-        options: RequestOptions,
-        roots: Option<Arc<[PathBuf]>>,
-    ) -> Result<Self, ObjstoreError> {
-        let load = if roots.is_some() { Credentials::load_for_caller } else { Credentials::load };
-        let credentials = load(location.credentials_file.as_deref())?;
-        if let (Some(_), TargetAddress::MigrationStore { base, .. }) = (&roots, location.url.parse()?) {
+        let credentials = Credentials::load_for_caller(location.credentials_file.as_deref())?;
+        if let TargetAddress::MigrationStore { base, .. } = location.url.parse()? {
             credentials.check_store_allowed(&base)?;
         }
-        Self::new(location, &credentials, options, roots)
+        Self::new(location, &credentials, options, Some(roots))
     }
 
     /// Opens a target whose requests go to `service` instead of the network. No credentials are needed.

@@ -25,11 +25,10 @@ impl Target {
         key: &'a str,
         bytes: Bytes,
         mode: WriteMode,
-    ) -> BoxFuture<'a, Result<ObjectMeta, ObjstoreError>> {
+    ) -> BoxFuture<'a, Result<(), ObjstoreError>> {
         Box::pin(async move {
             let bytes = self.keys.encrypt(key, bytes).await?;
-            let length = bytes.len() as u64;
-            Ok(ObjectMeta { length, etag: self.put_stored(key, StoredBytes(bytes), mode).await? })
+            self.put_stored(key, StoredBytes(bytes), mode).await
         })
     }
 
@@ -97,7 +96,7 @@ impl Target {
         self.delete(&probe).await?;
         match replaced {
             Err(ObjstoreError::Exists { .. }) => {}
-            Ok(_) | Err(ObjstoreError::Refused { class: FailureClass::NotImplemented, .. }) => {
+            Ok(()) | Err(ObjstoreError::Refused { class: FailureClass::NotImplemented, .. }) => {
                 let message = "the store does not enforce create-only writes (If-None-Match), so a backup \
                                could be overwritten; upgrade it or use another store";
                 return Err(ObjstoreError::Refused {
@@ -141,9 +140,7 @@ impl Target {
     /// # Errors
     /// Returns a [request error](ObjstoreError#request-errors).
     pub async fn put_plan(&self, prefix: &str, json: &[u8]) -> Result<(), ObjstoreError> {
-        self.put(&format!("{prefix}/{PLAN_NAME}"), Bytes::copy_from_slice(json), WriteMode::Overwrite)
-            .await
-            .map(drop)
+        self.put(&format!("{prefix}/{PLAN_NAME}"), Bytes::copy_from_slice(json), WriteMode::Overwrite).await
     }
 
     /// Writes the manifest, which commits the dump. Succeeds if an identical manifest already exists, so it
@@ -156,9 +153,7 @@ impl Target {
         // Check with HEAD first, because some stores ignore `If-None-Match`.
         let found = match self.head(MANIFEST_NAME).await? {
             Some(_) => Err(ObjstoreError::Exists { key: MANIFEST_NAME.to_owned() }),
-            None => {
-                self.put(MANIFEST_NAME, Bytes::copy_from_slice(json), WriteMode::CreateOnly).await.map(drop)
-            }
+            None => self.put(MANIFEST_NAME, Bytes::copy_from_slice(json), WriteMode::CreateOnly).await,
         };
         match found {
             Err(ObjstoreError::Exists { .. }) if self.get(MANIFEST_NAME).await? == json => {

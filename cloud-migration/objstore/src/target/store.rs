@@ -162,8 +162,7 @@ impl StoreClient {
         }
         let response: UrlResponse =
             self.call(Method::POST, &self.migration_path("/urls")?, &UrlRequest::from_op(op, key)).await?;
-        Url::parse(&response.url)
-            .map_err(|_| RequestFailure::refused("the migration store returned an invalid URL"))
+        parse_url(&response.url)
     }
 
     async fn part_url(&self, key: &str, upload: &str, number: u32) -> Result<Url, RequestFailure> {
@@ -172,46 +171,37 @@ impl StoreClient {
             return Ok(url);
         }
         let last = number.saturating_add(PART_URL_BATCH - 1).min(crate::PARTS_MAX as u32);
-        let urls = self.request_part_urls(key, Some(upload), last, Some([number, last])).await?;
-        self.cache_part_urls(&urls)?;
+        self.fetch_part_urls(key, Some(upload), last, [number, last]).await?;
         let url = self.part_urls.lock().remove(&(upload.to_owned(), number));
         url.ok_or_else(|| RequestFailure::refused("the migration store returned no URL for this part"))
     }
 
-    fn cache_part_urls(&self, urls: &MultipartResponse) -> Result<(), RequestFailure> {
-        let mut parts = self.part_urls.lock();
-        for (number, url) in &urls.multipart_urls {
-            let url = Url::parse(url)
-                .map_err(|_| RequestFailure::refused("the migration store returned an invalid URL"))?;
-            parts.insert((urls.multipart_upload_id.clone(), *number), url);
-        }
-        Ok(())
-    }
-
-    async fn request_part_urls(
+    /// Caches the URLs of the inclusive range `parts` of `upload`, or of a new upload. Returns the upload id.
+    async fn fetch_part_urls(
         &self,
         key: &str,
         upload: Option<&str>,
         part_count: u32,
-        parts: Option<[u32; 2]>,
-    ) -> Result<MultipartResponse, RequestFailure> {
+        parts: [u32; 2],
+    ) -> Result<String, RequestFailure> {
         let request = MultipartRequest {
             part_count,
             file: Some(key.to_owned()),
             multipart_upload_id: upload.map(ToOwned::to_owned),
-            parts,
+            parts: Some(parts),
         };
-        self.call(Method::PUT, &self.migration_path("/multipart")?, &request).await
+        let MultipartResponse { multipart_upload_id, multipart_urls } =
+            self.call(Method::PUT, &self.migration_path("/multipart")?, &request).await?;
+        let mut part_urls = self.part_urls.lock();
+        for (number, url) in multipart_urls {
+            part_urls.insert((multipart_upload_id.clone(), number), parse_url(&url)?);
+        }
+        Ok(multipart_upload_id)
     }
 
     /// Starts a multipart upload, caches the first batch of part URLs and returns the upload id.
     pub async fn create(&self, key: &str, part_count: u32) -> Result<String, ObjstoreError> {
-        let create = || async move {
-            let first = Some([1, part_count.min(PART_URL_BATCH)]);
-            let urls = self.request_part_urls(key, None, part_count, first).await?;
-            self.cache_part_urls(&urls)?;
-            Ok(urls.multipart_upload_id)
-        };
+        let create = || self.fetch_part_urls(key, None, part_count, [1, part_count.min(PART_URL_BATCH)]);
         self.with_retries(&S3Op::Create.describe(key), create).await
     }
 
@@ -232,6 +222,10 @@ impl StoreClient {
             self.call(Method::PUT, &self.migration_path("/multipart/complete")?, &request).await?;
         Ok(done.etag)
     }
+}
+
+fn parse_url(url: &str) -> Result<Url, RequestFailure> {
+    Url::parse(url).map_err(|_| RequestFailure::refused("the migration store returned an invalid URL"))
 }
 
 impl Target {

@@ -48,7 +48,18 @@ pub async fn read(file: Arc<dyn LocalFile>, offset: u64, bytes: usize) -> io::Re
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::upload::events::NoopUploadEvents;
+    use crate::MultipartUpload;
+
+    struct NoopUploadEvents;
+
+    #[async_trait::async_trait]
+    impl UploadEvents for NoopUploadEvents {
+        async fn created(&self, _: &MultipartUpload) -> Result<(), String> {
+            Ok(())
+        }
+
+        fn part_done(&self, _: u32, _: &str) {}
+    }
 
     #[tokio::test(start_paused = true)]
     async fn parallel_parts_together_run_at_the_rate_limit() {

@@ -11,8 +11,6 @@ pub struct MultipartUpload {
     pub upload_id: String,
     /// The size of every part except the last.
     pub part_bytes: u64,
-    /// The total number of parts.
-    pub parts: u32,
 }
 
 /// The observer of an upload. All methods except `created` are called frequently and must not block.
@@ -27,7 +25,7 @@ pub trait UploadEvents: Send + Sync + 'static {
     async fn created(&self, started: &MultipartUpload) -> Result<(), String>;
 
     /// Called when a part is known to be stored. It may be called more than once for the same part.
-    fn part_done(&self, number: u32, etag: &str, bytes: u64);
+    fn part_done(&self, number: u32, etag: &str);
 
     /// Called for each chunk that is sent. Retransmitted bytes are counted again.
     fn sent(&self, _bytes: u64) {}
@@ -37,17 +35,4 @@ pub trait UploadEvents: Send + Sync + 'static {
 
     /// Called when the number of PUT requests in flight changes. The count covers all files of the uploader.
     fn in_flight(&self, _requests: usize) {}
-}
-
-/// An [`UploadEvents`] implementation that ignores all events.
-#[derive(Clone, Copy, Debug)]
-pub struct NoopUploadEvents;
-
-#[async_trait]
-impl UploadEvents for NoopUploadEvents {
-    async fn created(&self, _: &MultipartUpload) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn part_done(&self, _: u32, _: &str, _: u64) {}
 }

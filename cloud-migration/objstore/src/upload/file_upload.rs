@@ -143,15 +143,12 @@ impl FileUpload<'_> {
         if let Some(resume) = resume
             && let Some(reusable) = self.reusable_parts(resume).await?
         {
-            reusable.iter().for_each(|(number, etag)| {
-                self.events.part_done(*number, etag, self.file.part_length(*number))
-            });
+            reusable.iter().for_each(|(number, etag)| self.events.part_done(*number, etag));
             return Ok((resume.upload_id.clone(), reusable));
         }
         let key = &self.job.key;
-        let parts = self.file.part_count();
-        let upload_id = self.bucket.create_upload(key, parts).await?;
-        let started = MultipartUpload { upload_id, part_bytes: self.part_bytes, parts };
+        let upload_id = self.bucket.create_upload(key, self.file.part_count()).await?;
+        let started = MultipartUpload { upload_id, part_bytes: self.part_bytes };
         if let Err(reason) = self.events.created(&started).await {
             // The id was not recorded, so abort the upload now or it would leak.
             self.bucket.abort_upload(key, &started.upload_id).await?;
@@ -211,7 +208,7 @@ impl FileUpload<'_> {
 
     async fn send_part(&self, upload: &str, number: u32) -> Result<(u32, String), PartError> {
         let etag = Box::pin(self.put_with_retries(Some(upload), number)).await?;
-        self.events.part_done(number, &etag, self.file.part_length(number));
+        self.events.part_done(number, &etag);
         Ok((number, etag))
     }
 

@@ -53,7 +53,7 @@ use flotilla_env::RateLimiter;
 
 pub(crate) use body::{CHUNK_BYTES, PACER, Pacer};
 use concurrency::ConcurrencyLimit;
-pub use events::{MultipartUpload, NoopUploadEvents, UploadEvents};
+pub use events::{MultipartUpload, UploadEvents};
 pub(crate) use file_system::run_blocking;
 pub use file_system::{LocalFile, LocalFiles, SystemFiles};
 

@@ -2,21 +2,15 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use flotilla_objstore::{
-    Credentials, ListedUpload, Location, NoopVerifyEvents, Target, Uploader, VerifyDepth, WriteMode,
-};
+use flotilla_objstore::{Credentials, ListedUpload, Target, Uploader, VerifyDepth, WriteMode};
 use tokio_util::sync::CancellationToken;
 
 use crate::support::proxy::{self, Fault, Proxy};
 use crate::support::{
-    MODES, Mode, azurite, fake_s3, fast_retries, job, limits, open, random_bytes, recorder, upload_and_verify,
+    MODES, Mode, azurite, damaged, fake_s3, job, limits, open, open_url, random_bytes, recorder,
+    upload_and_verify,
 };
 use crate::verify::upload_dump;
-
-fn open_url(url: &str, credentials: &Credentials) -> Target {
-    let location = Location { url: url.to_owned(), ..Location::default() };
-    Target::with_credentials(&location, credentials, fast_retries()).unwrap()
-}
 
 /// Uses every operation of a backup and a restore. The proxy applies `usual` to the requests that succeed.
 async fn assert_supports_backups(target: &Target, proxy: &Proxy, usual: Fault) {
@@ -55,7 +49,7 @@ async fn assert_supports_backups(target: &Target, proxy: &Proxy, usual: Fault) {
     upload_dump(target).await;
     assert_eq!(target.list_objects("m1-").await.unwrap().len(), 4);
     for depth in [VerifyDepth::Shallow, VerifyDepth::Deep] {
-        let damaged = target.verify(depth, &NoopVerifyEvents).await.unwrap().damaged;
+        let damaged = damaged(target, depth).await;
         assert!(damaged.is_empty(), "{damaged:?}");
     }
 }

@@ -6,12 +6,10 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-use flotilla_objstore::{
-    Location, NoopVerifyEvents, Target, TargetAddress, UploadLimits, Uploader, VerifyDepth, WriteMode,
-};
+use flotilla_objstore::{Location, Target, TargetAddress, UploadLimits, Uploader, VerifyDepth, WriteMode};
 use tokio_util::sync::CancellationToken;
 
-use crate::support::{fast_retries, job, random_bytes, recorder};
+use crate::support::{damaged, fast_retries, job, random_bytes, recorder};
 use crate::verify::upload_dump;
 
 const KEY: &str = "m1-a1/g1/s00000-0000.kvd";
@@ -45,16 +43,16 @@ async fn dump_in_directory_verifies_and_damage_is_found() {
     target.check_writable().await.unwrap();
     let manifest = upload_dump(&target).await;
     assert_eq!(files(&path).len(), manifest.files.len() + 2, "only the files, the plan and the manifest");
-    let damaged = async |depth| target.verify(depth, &NoopVerifyEvents).await.unwrap().damaged.len();
-    assert_eq!((damaged(VerifyDepth::Shallow).await, damaged(VerifyDepth::Deep).await), (0, 0));
+    let count = async |depth| damaged(&target, depth).await.len();
+    assert_eq!((count(VerifyDepth::Shallow).await, count(VerifyDepth::Deep).await), (0, 0));
     assert_eq!(target.check_writable().await.unwrap_err().code(), "target_exists");
 
     let mut bytes = fs::read(path.join(KEY)).unwrap();
     bytes[500] ^= 1;
     fs::write(path.join(KEY), &bytes).unwrap();
-    assert_eq!((damaged(VerifyDepth::Shallow).await, damaged(VerifyDepth::Deep).await), (0, 1));
+    assert_eq!((count(VerifyDepth::Shallow).await, count(VerifyDepth::Deep).await), (0, 1));
     fs::remove_file(path.join(&manifest.files[1].key)).unwrap();
-    assert_eq!((damaged(VerifyDepth::Shallow).await, damaged(VerifyDepth::Deep).await), (1, 2));
+    assert_eq!((count(VerifyDepth::Shallow).await, count(VerifyDepth::Deep).await), (1, 2));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -114,7 +112,7 @@ async fn cleanup_and_gc_delete_only_files_of_dumps() {
     assert_eq!((orphans.objects.len(), orphans.uploads.len()), (1, 1), "{orphans:?}");
     target.delete_orphans(&orphans).await.unwrap();
     assert!(!dir.path().join("m2-a1/g1").exists());
-    assert!(target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged.is_empty());
+    assert!(damaged(&target, VerifyDepth::Deep).await.is_empty());
     assert_eq!(target.delete_objects("m1-a1").await.unwrap(), 4);
     assert!(target.put_plan("m3-a1", b"{}").await.is_err(), "the write would follow a symbolic link");
     assert_eq!((files(dir.path()), files(outside.path()).len()), (foreign, 1));

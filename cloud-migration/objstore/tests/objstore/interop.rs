@@ -1,13 +1,13 @@
 //! Tests against SeaweedFS, a real S3 server that checks signatures, ETags, part sizes and part order.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::proxy::Fault;
+use crate::support::proxy::{self, Fault};
 use crate::support::seaweed::Seaweed;
 use crate::support::{
-    BUCKET, MIB, MODES, Mode, assert_cancels_at_once, credentials, fast_retries, job, open, open_with,
-    random_bytes, recorder, upload_and_verify,
+    BUCKET, MIB, MODES, Mode, assert_cancels_at_once, credentials, fast_retries, job, open, open_url,
+    open_with, random_bytes, recorder, start_migration_store, upload_and_verify,
 };
 use flotilla_objstore::{Location, RequestOptions, RetryPolicy, Target, UploadLimits, Uploader, WriteMode};
 use flotilla_test_support::locks;
@@ -32,7 +32,7 @@ async fn uploads_survive_injected_faults() {
     for mode in MODES {
         let dir = tempfile::tempdir().unwrap();
         let hits = AtomicUsize::new(0);
-        let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
+        let proxy = proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
         target.check_writable().await.unwrap();
         // Inject a rotating fault into every third request, but at most three per part, so that no part
@@ -79,7 +79,7 @@ async fn upload_survives_store_restart() {
     let mut server = Seaweed::start(BUCKET);
     let dir = tempfile::tempdir().unwrap();
     for mode in MODES {
-        let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
+        let proxy = proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         // After a kill, SeaweedFS needs 13 to 25 s to accept writes again. The retries must outlast that.
         let retries = RetryPolicy {
             retries_max: 30,
@@ -88,9 +88,7 @@ async fn upload_survives_store_restart() {
         };
         let options = RequestOptions { idle_timeout: Duration::from_secs(20), retries };
         let uploader = Uploader::new(open_with(mode, &proxy.endpoint, options).await, multipart_limits(2));
-        proxy.set_plan(|request| {
-            if request.part().is_some() { Fault::Delay(Duration::from_millis(60)) } else { Fault::Pass }
-        });
+        proxy.set_plan(Fault::Delay(Duration::from_millis(60)).in_every_part());
         let job = job(dir.path(), &format!("m1-a1/{mode:?}.kvd"), &random_bytes(62 * MIB));
         let events = recorder();
         let cancel = CancellationToken::new();
@@ -130,11 +128,9 @@ async fn another_node_resumes_interrupted_upload() {
     for mode in MODES {
         let first_dir = tempfile::tempdir().unwrap();
         let second_dir = tempfile::tempdir().unwrap();
-        let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
+        let proxy = proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
-        proxy.set_plan(
-            |request| if request.part().is_some_and(|part| part > 6) { Fault::Hang } else { Fault::Pass },
-        );
+        proxy.set_plan(Fault::Hang.after_part(6));
         let content = random_bytes(62 * MIB);
         let first = job(first_dir.path(), "m1-a1/f.kvd", &content);
         let events = recorder();
@@ -170,11 +166,9 @@ async fn cancelled_upload_cleans_up_completely() {
     let server = Seaweed::start(BUCKET);
     for mode in MODES {
         let dir = tempfile::tempdir().unwrap();
-        let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
+        let proxy = proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
-        proxy.set_plan(
-            |request| if request.part().is_some_and(|part| part > 2) { Fault::Hang } else { Fault::Pass },
-        );
+        proxy.set_plan(Fault::Hang.after_part(2));
         let uploader = Uploader::new(target.clone(), multipart_limits(4));
         upload_and_verify(&uploader, &job(dir.path(), "m1-a1/done.kvd", &random_bytes(MIB)), &recorder())
             .await;
@@ -193,19 +187,15 @@ async fn cancelled_upload_cleans_up_completely() {
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_targets_yield_distinct_error_codes() {
     let server = Seaweed::start(BUCKET);
-    let open = |bucket: &str, credentials: &flotilla_objstore::Credentials| {
-        let location = Location { url: format!("s3://{bucket}/p"), ..Location::default() };
-        Target::with_credentials(&location, credentials, fast_retries()).unwrap()
-    };
     let good = credentials(&server.endpoint());
     let wrong = good.clone().with("AWS_SECRET_ACCESS_KEY", "hush-hush");
     let unknown_key = good.clone().with("AWS_ACCESS_KEY_ID", "unknown");
     let closed_port = good.clone().with("AWS_ENDPOINT_URL", "http://127.0.0.1:9");
     let cases = [
-        (open("bucket", &wrong), "target_denied", false),
-        (open("bucket", &unknown_key), "target_denied", false),
-        (open("missing-bucket", &good), "target_no_bucket", false),
-        (open("bucket", &closed_port), "target_unreachable", true),
+        (open_url("s3://bucket/p", &wrong), "target_denied", false),
+        (open_url("s3://bucket/p", &unknown_key), "target_denied", false),
+        (open_url("s3://missing-bucket/p", &good), "target_no_bucket", false),
+        (open_url("s3://bucket/p", &closed_port), "target_unreachable", true),
     ];
     for (target, code, retryable) in cases {
         let error = target.check_writable().await.expect_err(code);
@@ -246,13 +236,9 @@ async fn migration_store_requires_token_and_urls_expire() {
     const URL_TTL: Duration = Duration::from_secs(10);
     let server = Seaweed::start(BUCKET);
     let dir = tempfile::tempdir().unwrap();
-    let is_first = AtomicBool::new(true);
-    let proxy = crate::support::proxy::start(&server.endpoint(), move |request| {
-        let is_late = request.part() == Some(2) && is_first.swap(false, Ordering::SeqCst);
-        if is_late { Fault::Delay(URL_TTL + Duration::from_secs(1)) } else { Fault::Pass }
-    })
-    .await;
-    let url = crate::support::start_migration_store(&proxy.endpoint, URL_TTL, Some("open sesame")).await;
+    let late = Fault::Delay(URL_TTL + Duration::from_secs(1));
+    let proxy = proxy::start(&server.endpoint(), late.in_first(1, |request| request.part() == Some(2))).await;
+    let url = start_migration_store(&proxy.endpoint, URL_TTL, Some("open sesame")).await;
     let mut location = Location { url: url.clone(), ..Location::default() };
     let with = |token: &str, location: &Location| {
         let credentials =

@@ -1,12 +1,12 @@
 //! Tests the migration store's HTTP API, including misbehaving clients and lost responses.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::support::proxy::Fault;
+use crate::support::proxy::{self, Fault};
 use crate::support::seaweed::Seaweed;
-use crate::support::{BUCKET, credentials, fast_retries};
+use crate::support::{
+    BUCKET, credentials, fake_s3, fast_retries, open_url, random_bytes, start_migration_store,
+};
 use flotilla_objstore::{Credentials, Location, MigrationStore, ServerOptions, Target};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -20,15 +20,14 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[tokio::test]
 async fn idle_connections_do_not_block_clients() {
-    let fake = crate::support::fake_s3::start().await;
+    let fake = fake_s3::start().await;
     let options = ServerOptions::new(format!("s3://{BUCKET}/store"));
     let store = MigrationStore::new(&options, &credentials(&fake.endpoint)).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let stop = CancellationToken::new();
     let serving = tokio::spawn(store.serve(listener, stop.clone()));
-    let location = Location { url: format!("http://{address}"), ..Location::default() };
-    let client = Target::with_credentials(&location, &Credentials::default(), fast_retries()).unwrap();
+    let client = open_url(&format!("http://{address}"), &Credentials::default());
 
     let request = "POST /api/v2/migration HTTP/1.1\r\ncontent-length: 2\r\n\r\n{";
     let mut idle_connections = Vec::new();
@@ -46,20 +45,19 @@ async fn idle_connections_do_not_block_clients() {
         assert!(read.is_err(), "the incomplete request {sent:?} got a response");
     }
     stop.cancel();
-    timeout(CLOSE_TIMEOUT, serving).await.expect("idle connections do not delay shutdown").unwrap().unwrap();
+    timeout(CLOSE_TIMEOUT, serving).await.expect("idle connections do not delay shutdown").unwrap();
 }
 
 #[tokio::test]
 async fn read_only_store_credentials_fail_preflight() {
-    let fake = crate::support::fake_s3::start().await;
-    let read_only = |request: &crate::support::proxy::RequestInfo| match &request.method[..] {
+    let fake = fake_s3::start().await;
+    let read_only = |request: &proxy::RequestInfo| match &request.method[..] {
         "PUT" => Fault::Status(403, "AccessDenied"),
         _ => Fault::Pass,
     };
-    let proxy = crate::support::proxy::start(&fake.endpoint, read_only).await;
-    let url = crate::support::start_migration_store(&proxy.endpoint, Duration::from_secs(60), None).await;
-    let location = Location { url, ..Location::default() };
-    let target = Target::with_credentials(&location, &Credentials::default(), fast_retries()).unwrap();
+    let proxy = proxy::start(&fake.endpoint, read_only).await;
+    let url = start_migration_store(&proxy.endpoint, Duration::from_secs(60), None).await;
+    let target = open_url(&url, &Credentials::default());
     let error = target.check_writable().await.unwrap_err();
     assert_eq!((error.code(), error.is_retryable()), ("target_denied", false), "{error}");
 }
@@ -75,23 +73,19 @@ async fn http_request(method: Method, url: &str, body: Vec<u8>) -> (String, Valu
 
 #[tokio::test]
 async fn registration_survives_lost_response() {
-    let fake = crate::support::fake_s3::start().await;
-    let lost = Arc::new(AtomicBool::new(false));
-    let once = lost.clone();
-    let lose_first_response = move |request: &crate::support::proxy::RequestInfo| {
-        let is_marker_put = request.method == "PUT" && request.path.ends_with("MIGRATION.json");
-        if is_marker_put && !once.swap(true, Ordering::Relaxed) { Fault::LoseReply } else { Fault::Pass }
-    };
-    let proxy = crate::support::proxy::start(&fake.endpoint, lose_first_response).await;
+    let fake = fake_s3::start().await;
+    let is_marker_put =
+        |request: &proxy::RequestInfo| request.method == "PUT" && request.path.ends_with("MIGRATION.json");
+    let proxy = proxy::start(&fake.endpoint, Fault::LoseReply.in_first(1, is_marker_put)).await;
     crate::support::open(crate::support::Mode::Store, &proxy.endpoint).await;
-    assert!(lost.load(Ordering::Relaxed));
+    assert_eq!(proxy.faults_injected(), 1);
 }
 
 /// The upload id is repeated in up to 10,000 URLs, so a long one would inflate the response.
 #[tokio::test]
 async fn oversized_upload_id_is_rejected() {
-    let fake = crate::support::fake_s3::start().await;
-    let store = crate::support::start_migration_store(&fake.endpoint, Duration::from_secs(60), None).await;
+    let fake = fake_s3::start().await;
+    let store = start_migration_store(&fake.endpoint, Duration::from_secs(60), None).await;
     let created = http_request(Method::POST, &format!("{store}/api/v2/migration"), Vec::new()).await.1;
     let url = format!("{store}/api/v2/migration/{}/multipart", created["id"].as_str().unwrap());
     let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
@@ -104,33 +98,26 @@ async fn oversized_upload_id_is_rejected() {
 
 #[tokio::test]
 async fn other_web_servers_fail_preflight() {
-    let fake = crate::support::fake_s3::start().await;
+    let fake = fake_s3::start().await;
     for status in [200, 400, 404, 501] {
-        let server =
-            crate::support::proxy::start(&fake.endpoint, move |_| Fault::Status(status, "Hello")).await;
-        let location = Location { url: server.endpoint.clone(), ..Location::default() };
-        let target = Target::with_credentials(&location, &Credentials::default(), fast_retries()).unwrap();
+        let server = proxy::start(&fake.endpoint, move |_| Fault::Status(status, "Hello")).await;
+        let target = open_url(&server.endpoint, &Credentials::default());
         assert!(target.check_writable().await.is_err(), "{status}");
     }
 }
 
 #[tokio::test]
 async fn upload_is_created_despite_a_busy_store_and_may_have_the_maximum_of_parts() {
-    let fake = crate::support::fake_s3::start().await;
-    let store = crate::support::start_migration_store(&fake.endpoint, Duration::from_secs(60), None).await;
-    let failed = Arc::new(AtomicBool::new(false));
-    let once = failed.clone();
-    let fail_first_create = move |request: &crate::support::proxy::RequestInfo| {
-        let is_first = request.path.ends_with("/multipart") && !once.swap(true, Ordering::Relaxed);
-        if is_first { Fault::Status(503, "SlowDown") } else { Fault::Pass }
-    };
-    let proxy = crate::support::proxy::start(&store, fail_first_create).await;
+    let fake = fake_s3::start().await;
+    let store = start_migration_store(&fake.endpoint, Duration::from_secs(60), None).await;
+    let fail_first_create = Fault::Status(503, "SlowDown").in_first(1, |it| it.path.ends_with("/multipart"));
+    let proxy = proxy::start(&store, fail_first_create).await;
     let mut location = Location { url: proxy.endpoint.clone(), ..Location::default() };
     let open = |at: &Location| Target::with_credentials(at, &Credentials::default(), fast_retries()).unwrap();
     location.external_id = open(&location).register().await.unwrap();
     let target = open(&location);
     let upload = target.bucket().unwrap().create_upload("large.kvd", 10_000).await.unwrap();
-    assert!(failed.load(Ordering::Relaxed));
+    assert_eq!(proxy.faults_injected(), 1);
     for part in [9985, 10_000] {
         target.bucket().unwrap().presign_part("large.kvd", &upload, part).await.unwrap();
     }
@@ -145,15 +132,13 @@ mod interop {
     async fn single_file_protocol_works_across_store_restarts() {
         let server = Seaweed::start(BUCKET);
         let call = async |method, path: &str, body: Value| {
-            let store =
-                crate::support::start_migration_store(&server.endpoint(), Duration::from_secs(60), None)
-                    .await;
+            let store = start_migration_store(&server.endpoint(), Duration::from_secs(60), None).await;
             http_request(method, &format!("{store}/api/v2/migration{path}"), body.to_string().into()).await.1
         };
         let send = async |url: &Value, bytes: &[u8]| {
             http_request(Method::PUT, url.as_str().unwrap(), bytes.into()).await.0
         };
-        let dump = crate::support::random_bytes(6 * crate::support::MIB);
+        let dump = random_bytes(6 * crate::support::MIB);
         for multipart in [false, true] {
             let created = call(Method::POST, "", json!({})).await;
             let id = created["id"].as_str().unwrap();

@@ -5,23 +5,45 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::support::proxy::Fault;
+use crate::support::fake_s3::{self, FakeS3};
+use crate::support::proxy::{self, Fault, Proxy};
 use crate::support::{
     EventRecorder, MODES, Mode, assert_cancels_at_once, fast_retries, job, limits, open, open_with,
     random_bytes, recorder, upload_and_verify,
 };
-use flotilla_objstore::{FailureClass, RequestOptions, ResumeState, UploadLimits, Uploader};
+use flotilla_objstore::{
+    FailureClass, ObjstoreError, RequestOptions, ResumeState, UploadJob, UploadLimits, Uploader,
+};
+use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
 const PART_BYTES: usize = 100_000;
 
+/// An uploader that reaches an empty bucket through a proxy, and a directory for its files.
+struct Fixture {
+    fake: FakeS3,
+    proxy: Proxy,
+    uploader: Uploader,
+    dir: TempDir,
+}
+
+impl Fixture {
+    async fn start(mode: Mode, limits: UploadLimits) -> Self {
+        let fake = fake_s3::start().await;
+        let proxy = proxy::start(&fake.endpoint, |_| Fault::Pass).await;
+        let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits);
+        Self { fake, proxy, uploader, dir: tempfile::tempdir().unwrap() }
+    }
+}
+
+async fn upload_error(uploader: &Uploader, job: &UploadJob) -> ObjstoreError {
+    uploader.upload(job, recorder(), &CancellationToken::new()).await.unwrap_err()
+}
+
 #[tokio::test]
 async fn small_file_is_uploaded_once_in_one_request() {
     for mode in MODES {
-        let fake = crate::support::fake_s3::start().await;
-        let dir = tempfile::tempdir().unwrap();
-        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
-        let uploader = Uploader::new(open(mode, &proxy.endpoint).await, UploadLimits::default());
+        let Fixture { uploader, dir, .. } = Fixture::start(mode, UploadLimits::default()).await;
         for content in [&random_bytes(0)[..], &random_bytes(1), &random_bytes(300_000)] {
             let job = job(dir.path(), &format!("m1-a1/g1/{}.kvd", content.len()), content);
             assert_eq!(upload_and_verify(&uploader, &job, &recorder()).await.reused_bytes, 0);
@@ -39,14 +61,9 @@ async fn small_file_is_uploaded_once_in_one_request() {
 #[tokio::test]
 async fn parts_may_complete_in_any_order() {
     for mode in MODES {
-        let fake = crate::support::fake_s3::start().await;
-        let dir = tempfile::tempdir().unwrap();
+        let Fixture { proxy, uploader, dir, .. } = Fixture::start(mode, limits(PART_BYTES as u64, 13)).await;
         let delay = |part: u32| Duration::from_millis(20 * u64::from(13_u32.saturating_sub(part)));
-        let plan = move |request: &crate::support::proxy::RequestInfo| {
-            request.part().map_or(Fault::Pass, |part| Fault::Delay(delay(part)))
-        };
-        let proxy = crate::support::proxy::start(&fake.endpoint, plan).await;
-        let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 13));
+        proxy.set_plan(move |request| request.part().map_or(Fault::Pass, |part| Fault::Delay(delay(part))));
         let job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 12 + 7));
         let events = recorder();
         let uploaded = upload_and_verify(&uploader, &job, &events).await;
@@ -61,19 +78,10 @@ async fn parts_may_complete_in_any_order() {
 #[tokio::test]
 async fn resumes_upload_with_over_a_thousand_parts() {
     for mode in MODES {
-        let fake = crate::support::fake_s3::start().await;
-        let dir = tempfile::tempdir().unwrap();
-        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
-        let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(300, 8));
+        let Fixture { proxy, uploader, dir, .. } = Fixture::start(mode, limits(300, 8)).await;
         let mut job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(300 * 1_204 + 1));
         // All parts after 1100 fail. The earlier ones remain at the store.
-        proxy.set_plan(|request| {
-            if request.part().is_some_and(|part| part > 1_100) {
-                Fault::Status(500, "InternalError")
-            } else {
-                Fault::Pass
-            }
-        });
+        proxy.set_plan(Fault::Status(500, "InternalError").after_part(1_100));
         let events = recorder();
         uploader.upload(&job, events.clone(), &CancellationToken::new()).await.unwrap_err();
         proxy.set_plan(|_| Fault::Pass);
@@ -103,21 +111,16 @@ async fn part_upload_retries_every_transient_fault() {
     ];
     let all = faults.into_iter().flat_map(|fault| MODES.map(|mode| (mode, fault.clone())));
     futures::future::join_all(all.map(|(mode, (fault, class))| async move {
-        let fake = crate::support::fake_s3::start().await;
+        let fake = fake_s3::start().await;
         let dir = tempfile::tempdir().unwrap();
-        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
+        let proxy = proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         // Use a short idle timeout only for the hang, so that a loaded host causes no spurious timeouts.
         let idle_timeout = Duration::from_secs(if matches!(fault, Fault::Hang) { 4 } else { 60 });
         let target =
             open_with(mode, &proxy.endpoint, RequestOptions { idle_timeout, ..fast_retries() }).await;
         let uploader = Uploader::new(target, limits(PART_BYTES as u64, 3));
         let job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 5 + 7));
-        let hits = std::sync::atomic::AtomicUsize::new(0);
-        let injected = fault.clone();
-        proxy.set_plan(move |request| {
-            let inject = request.part() == Some(3) && hits.fetch_add(1, Ordering::SeqCst) < 2;
-            if inject { injected.clone() } else { Fault::Pass }
-        });
+        proxy.set_plan(fault.clone().in_first(2, |request| request.part() == Some(3)));
         let events = recorder();
         upload_and_verify(&uploader, &job, &events).await;
         assert_eq!(proxy.faults_injected(), 2, "{mode:?} {fault:?}");
@@ -129,10 +132,7 @@ async fn part_upload_retries_every_transient_fault() {
 #[tokio::test]
 async fn expired_url_is_refreshed_once() {
     for mode in MODES {
-        let fake = crate::support::fake_s3::start().await;
-        let dir = tempfile::tempdir().unwrap();
-        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
-        let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 3));
+        let Fixture { proxy, uploader, dir, .. } = Fixture::start(mode, limits(PART_BYTES as u64, 3)).await;
         let expired = std::sync::Mutex::new(std::collections::BTreeSet::new());
         // Reject the first attempt at each part, as if its URL had expired.
         proxy.set_plan(move |request| {
@@ -143,11 +143,9 @@ async fn expired_url_is_refreshed_once() {
         let events = recorder();
         upload_and_verify(&uploader, &allowed, &events).await;
         assert_eq!((proxy.faults_injected(), events.retries.lock().len()), (5, 5), "{mode:?}");
-        proxy.set_plan(|request| {
-            if request.part().is_some() { Fault::Status(403, "AccessDenied") } else { Fault::Pass }
-        });
+        proxy.set_plan(Fault::Status(403, "AccessDenied").in_every_part());
         let denied = job(dir.path(), "m1-a1/g.kvd", &random_bytes(PART_BYTES * 4));
-        let error = uploader.upload(&denied, recorder(), &CancellationToken::new()).await.unwrap_err();
+        let error = upload_error(&uploader, &denied).await;
         assert_eq!((error.code(), error.is_retryable()), ("target_denied", false), "{mode:?}: {error}");
         assert!(!error.to_string().contains("X-Amz"), "{error}");
     }
@@ -165,17 +163,10 @@ async fn completion_survives_errors_and_lost_responses() {
     ];
     for mode in MODES {
         for (fault, times) in faults.clone() {
-            let fake = crate::support::fake_s3::start().await;
-            let dir = tempfile::tempdir().unwrap();
-            let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
-            let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 3));
+            let Fixture { fake, proxy, uploader, dir } =
+                Fixture::start(mode, limits(PART_BYTES as u64, 3)).await;
             let job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 5 + 7));
-            let hits = std::sync::atomic::AtomicUsize::new(0);
-            let injected = fault.clone();
-            proxy.set_plan(move |request| {
-                let inject = request.is_complete() && hits.fetch_add(1, Ordering::SeqCst) < times;
-                if inject { injected.clone() } else { Fault::Pass }
-            });
+            proxy.set_plan(fault.clone().in_first(times, proxy::RequestInfo::is_complete));
             upload_and_verify(&uploader, &job, &recorder()).await;
             assert_eq!(proxy.faults_injected(), times, "{mode:?} {fault:?}");
             assert_eq!(proxy.part_bytes(), job.length, "{mode:?} {fault:?}: parts were sent again");
@@ -187,10 +178,7 @@ async fn completion_survives_errors_and_lost_responses() {
 #[tokio::test]
 async fn lost_upload_is_restarted() {
     for mode in MODES {
-        let fake = crate::support::fake_s3::start().await;
-        let dir = tempfile::tempdir().unwrap();
-        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
-        let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 2));
+        let Fixture { fake, proxy, uploader, dir } = Fixture::start(mode, limits(PART_BYTES as u64, 2)).await;
         let store = fake.store.clone();
         let once = std::sync::Once::new();
         proxy.set_plan(move |request| {
@@ -209,14 +197,12 @@ async fn lost_upload_is_restarted() {
 
 #[tokio::test]
 async fn lost_upload_is_restarted_even_if_no_listing_shows_the_loss() {
-    let fake = crate::support::fake_s3::start().await;
-    let dir = tempfile::tempdir().unwrap();
-    let proxy = crate::support::proxy::start(&fake.endpoint, |request| {
+    let Fixture { fake, proxy, uploader, dir } =
+        Fixture::start(Mode::Bucket, limits(PART_BYTES as u64, 2)).await;
+    proxy.set_plan(|request| {
         let lists_parts = request.method == "GET" && request.query.contains("uploadId");
         if lists_parts { Fault::Status(403, "AccessDenied") } else { Fault::Pass }
-    })
-    .await;
-    let uploader = Uploader::new(open(Mode::Bucket, &proxy.endpoint).await, limits(PART_BYTES as u64, 2));
+    });
     let mut job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 2));
     job.resume =
         Some(ResumeState { upload_id: "lost".to_owned(), part_bytes: PART_BYTES as u64, parts: [].into() });
@@ -228,16 +214,11 @@ async fn lost_upload_is_restarted_even_if_no_listing_shows_the_loss() {
 #[tokio::test]
 async fn resume_reuses_valid_parts_and_resends_corrupt_ones() {
     for mode in MODES {
-        let fake = crate::support::fake_s3::start().await;
-        let dir = tempfile::tempdir().unwrap();
-        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
-        let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 2));
+        let Fixture { fake, proxy, uploader, dir } = Fixture::start(mode, limits(PART_BYTES as u64, 2)).await;
         let mut job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 9 + 7));
         let events = recorder();
         let cancel = CancellationToken::new();
-        proxy.set_plan(
-            |request| if request.part().is_some_and(|part| part > 5) { Fault::Hang } else { Fault::Pass },
-        );
+        proxy.set_plan(Fault::Hang.after_part(5));
         let sending = uploader.upload(&job, events.clone(), &cancel);
         let watching = async {
             // Also wait until two more parts hang at the proxy. A request still in flight to the proxy would
@@ -268,43 +249,26 @@ async fn resume_reuses_valid_parts_and_resends_corrupt_ones() {
 #[tokio::test]
 async fn cancellation_interrupts_part_in_flight() {
     for mode in MODES {
-        let fake = crate::support::fake_s3::start().await;
-        let dir = tempfile::tempdir().unwrap();
-        let proxy = crate::support::proxy::start(&fake.endpoint, |request| {
-            if request.part().is_some() { Fault::Hang } else { Fault::Pass }
-        })
-        .await;
-        let options = RequestOptions { idle_timeout: Duration::from_secs(60), ..fast_retries() };
-        let target = open_with(mode, &proxy.endpoint, options).await;
-        let uploader = Uploader::new(target.clone(), limits(PART_BYTES as u64, 3));
+        let Fixture { fake, proxy, uploader, dir } = Fixture::start(mode, limits(PART_BYTES as u64, 3)).await;
+        proxy.set_plan(Fault::Hang.in_every_part());
         let job = job(dir.path(), "m1-a1/g1/f.kvd", &random_bytes(PART_BYTES * 5));
         assert_cancels_at_once(&uploader, &job, || proxy.faults_injected() > 0).await;
-        assert_eq!(target.abort_uploads("m1-a1", &[]).await.unwrap(), 1, "{mode:?}");
+        assert_eq!(uploader.target().abort_uploads("m1-a1", &[]).await.unwrap(), 1, "{mode:?}");
         assert!(fake.store.lock().uploads.is_empty(), "{mode:?}");
-        assert_eq!(target.abort_uploads("m1-a1", &[]).await.unwrap(), 0, "{mode:?}");
+        assert_eq!(uploader.target().abort_uploads("m1-a1", &[]).await.unwrap(), 0, "{mode:?}");
     }
 }
 
 #[tokio::test]
 async fn busy_store_reduces_concurrency() {
-    let fake = crate::support::fake_s3::start().await;
-    let dir = tempfile::tempdir().unwrap();
-    let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
-    let uploader = Uploader::new(open(Mode::Bucket, &proxy.endpoint).await, limits(PART_BYTES as u64, 8));
-    let busy = |request: &crate::support::proxy::RequestInfo| match request.part() {
-        Some(_) => Fault::Status(503, "SlowDown"),
-        None => Fault::Pass,
-    };
-    let slow = |request: &crate::support::proxy::RequestInfo| match request.part() {
-        Some(_) => Fault::Delay(Duration::from_millis(50)),
-        None => Fault::Pass,
-    };
-    proxy.set_plan(busy);
+    let Fixture { proxy, uploader, dir, .. } =
+        Fixture::start(Mode::Bucket, limits(PART_BYTES as u64, 8)).await;
+    proxy.set_plan(Fault::Status(503, "SlowDown").in_every_part());
     let refused = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 8));
-    let error = uploader.upload(&refused, recorder(), &CancellationToken::new()).await.unwrap_err();
+    let error = upload_error(&uploader, &refused).await;
     assert_eq!((error.code(), error.is_retryable()), ("target_busy", true), "{error}");
     // The limit restarts at 1 and grows by one after `limit` successes, so eight parts reach at most 4.
-    proxy.set_plan(slow);
+    proxy.set_plan(Fault::Delay(Duration::from_millis(50)).in_every_part());
     let after_backoff = recorder();
     upload_and_verify(
         &uploader,
@@ -323,9 +287,7 @@ async fn busy_store_reduces_concurrency() {
 #[tokio::test]
 async fn upload_is_aborted_if_it_cannot_be_recorded() {
     for mode in MODES {
-        let fake = crate::support::fake_s3::start().await;
-        let dir = tempfile::tempdir().unwrap();
-        let uploader = Uploader::new(open(mode, &fake.endpoint).await, limits(PART_BYTES as u64, 3));
+        let Fixture { fake, uploader, dir, .. } = Fixture::start(mode, limits(PART_BYTES as u64, 3)).await;
         let job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 3));
         let refusing = Arc::new(EventRecorder { reject_created: true, ..EventRecorder::default() });
         let error = uploader.upload(&job, refusing, &CancellationToken::new()).await.unwrap_err();
@@ -336,9 +298,7 @@ async fn upload_is_aborted_if_it_cannot_be_recorded() {
 
 #[tokio::test]
 async fn corrupt_local_file_is_not_uploaded() {
-    let fake = crate::support::fake_s3::start().await;
-    let dir = tempfile::tempdir().unwrap();
-    let uploader = Uploader::new(open(Mode::Bucket, &fake.endpoint).await, limits(PART_BYTES as u64, 3));
+    let Fixture { uploader, dir, .. } = Fixture::start(Mode::Bucket, limits(PART_BYTES as u64, 3)).await;
     let job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(PART_BYTES * 3));
     for content in [random_bytes(PART_BYTES * 3 - 1), {
         let mut other = random_bytes(PART_BYTES * 3);
@@ -346,11 +306,11 @@ async fn corrupt_local_file_is_not_uploaded() {
         other
     }] {
         std::fs::write(&job.path, content).unwrap();
-        let error = uploader.upload(&job, recorder(), &CancellationToken::new()).await.unwrap_err();
+        let error = upload_error(&uploader, &job).await;
         assert_eq!((error.code(), error.is_retryable()), ("local_damaged", true), "{error}");
     }
     std::fs::remove_file(&job.path).unwrap();
-    let error = uploader.upload(&job, recorder(), &CancellationToken::new()).await.unwrap_err();
+    let error = upload_error(&uploader, &job).await;
     assert_eq!(error.code(), "local_io", "{error}");
     assert_eq!(uploader.target().head(&job.key).await.unwrap(), None, "an object was created");
 }
@@ -360,16 +320,13 @@ async fn corrupt_local_file_is_not_uploaded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_of_corrupt_file_never_become_an_object() {
     for mode in MODES {
-        let fake = crate::support::fake_s3::start().await;
-        let dir = tempfile::tempdir().unwrap();
-        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
-        let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART_BYTES as u64, 1));
+        let Fixture { proxy, uploader, dir, .. } = Fixture::start(mode, limits(PART_BYTES as u64, 1)).await;
         let intact = random_bytes(PART_BYTES * 5);
         let mut torn = random_bytes(PART_BYTES * 5);
         torn[PART_BYTES * 4] ^= 1;
         let mut job = job(dir.path(), "m1-a1/f.kvd", &intact);
         std::fs::write(&job.path, &torn).unwrap();
-        let error = uploader.upload(&job, recorder(), &CancellationToken::new()).await.unwrap_err();
+        let error = upload_error(&uploader, &job).await;
         assert_eq!((error.code(), proxy.part_bytes()), ("local_damaged", 0), "{mode:?}: {error}");
         std::fs::write(&job.path, &intact).unwrap();
         let path = job.path.clone();
@@ -393,31 +350,21 @@ async fn parts_of_corrupt_file_never_become_an_object() {
         );
         assert_eq!(proxy.part_bytes(), PART_BYTES as u64, "{mode:?}: only the corrupt part should be resent");
         // A small file is hashed completely before any of it is sent.
-        let small = corrupt_small_job(dir.path());
+        let small = crate::support::job(dir.path(), "m1-a1/small.kvd", &random_bytes(PART_BYTES));
+        std::fs::write(&small.path, vec![0; PART_BYTES]).unwrap();
         proxy.reset_request_log();
-        let error = Uploader::new(uploader.target().clone(), UploadLimits::default())
-            .upload(&small, recorder(), &CancellationToken::new())
-            .await
-            .unwrap_err();
+        let error =
+            upload_error(&Uploader::new(uploader.target().clone(), UploadLimits::default()), &small).await;
         assert_eq!((error.code(), proxy.part_bytes()), ("local_damaged", 0), "{mode:?}: {error}");
         assert_eq!(uploader.target().head(&small.key).await.unwrap(), None, "{mode:?}");
     }
 }
 
-/// Returns a job for a single-PUT file whose content does not match its recorded digest.
-fn corrupt_small_job(dir: &std::path::Path) -> flotilla_objstore::UploadJob {
-    let small = job(dir, "m1-a1/small.kvd", &random_bytes(PART_BYTES));
-    std::fs::write(&small.path, vec![0; PART_BYTES]).unwrap();
-    small
-}
-
 #[tokio::test]
 async fn upload_respects_rate_limit() {
-    let fake = crate::support::fake_s3::start().await;
-    let dir = tempfile::tempdir().unwrap();
     let rate = 2_000_000;
     let limits = UploadLimits { bytes_per_second: rate, ..limits(PART_BYTES as u64, 4) };
-    let uploader = Uploader::new(open(Mode::Bucket, &fake.endpoint).await, limits);
+    let Fixture { uploader, dir, .. } = Fixture::start(Mode::Bucket, limits).await;
     let job = job(dir.path(), "m1-a1/f.kvd", &random_bytes(4_000_000));
     let started = Instant::now();
     uploader.upload(&job, recorder(), &CancellationToken::new()).await.unwrap();
@@ -430,13 +377,8 @@ async fn upload_respects_rate_limit() {
 #[tokio::test]
 async fn wrong_etag_of_a_part_is_corrected_by_the_listing() {
     for mode in MODES {
-        let fake = crate::support::fake_s3::start().await;
-        let dir = tempfile::tempdir().unwrap();
-        let proxy = crate::support::proxy::start(&fake.endpoint, |request| {
-            if request.part() == Some(2) { Fault::WrongEtag } else { Fault::Pass }
-        })
-        .await;
-        let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(1_000, 3));
+        let Fixture { proxy, uploader, dir, .. } = Fixture::start(mode, limits(1_000, 3)).await;
+        proxy.set_plan(|request| if request.part() == Some(2) { Fault::WrongEtag } else { Fault::Pass });
         let events = recorder();
         upload_and_verify(&uploader, &job(dir.path(), "m1-a1/f.kvd", &random_bytes(3_000)), &events).await;
         assert_eq!(*events.retries.lock(), [FailureClass::ChecksumMismatch], "{mode:?}");
@@ -445,10 +387,8 @@ async fn wrong_etag_of_a_part_is_corrected_by_the_listing() {
 
 #[tokio::test]
 async fn files_larger_than_the_memory_limit_are_sent_one_at_a_time() {
-    let fake = crate::support::fake_s3::start().await;
-    let dir = tempfile::tempdir().unwrap();
     let limits = UploadLimits { multipart_bytes: 5_000, bytes_per_second: 100_000, ..limits(1_000, 4) };
-    let uploader = Uploader::new(open(Mode::Bucket, &fake.endpoint).await, limits);
+    let Fixture { uploader, dir, .. } = Fixture::start(Mode::Bucket, limits).await;
     let jobs = ["a", "b", "c"].map(|key| job(dir.path(), key, &random_bytes(5_000)));
     let events = recorder();
     futures::future::join_all(jobs.iter().map(|job| upload_and_verify(&uploader, job, &events))).await;
@@ -457,10 +397,8 @@ async fn files_larger_than_the_memory_limit_are_sent_one_at_a_time() {
 
 #[tokio::test]
 async fn memory_limit_overrides_the_sizes_and_the_concurrency() {
-    let fake = crate::support::fake_s3::start().await;
-    let dir = tempfile::tempdir().unwrap();
     let limits = UploadLimits { memory_bytes: 1_000, bytes_per_second: 100_000, ..limits(5_000, 4) };
-    let uploader = Uploader::new(open(Mode::Bucket, &fake.endpoint).await, limits);
+    let Fixture { uploader, dir, .. } = Fixture::start(Mode::Bucket, limits).await;
     let events = recorder();
     upload_and_verify(&uploader, &job(dir.path(), "a", &random_bytes(5_000)), &events).await;
     assert_eq!(events.resume_state().part_bytes, 1_000);

@@ -1,20 +1,17 @@
 //! Tests verification, download and garbage collection of dumps against the in-memory S3 server.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::support::fake_s3::FakeS3;
-use crate::support::proxy::Fault;
-use crate::support::{MODES, Mode, open, recorder};
+use crate::support::fake_s3::{self, FakeS3};
+use crate::support::proxy::{self, Fault};
+use crate::support::{MODES, Mode, credentials, damaged, job, open, open_url, random_bytes, recorder};
 use flotilla_dump::{
     Codec, DumpWriter, FORMAT, FileHeader, MANIFEST_NAME, Manifest, ManifestFile, Position, RowKind, RowRef,
     ShardMetadata, Sums,
 };
-use flotilla_objstore::{
-    DumpItem, NoopVerifyEvents, ObjstoreError, Target, UploadJob, UploadLimits, Uploader, VerifyDepth,
-    VerifyEvents, WriteMode,
-};
+use flotilla_objstore::{DumpItem, ObjstoreError, Target, UploadLimits, Uploader, VerifyDepth, WriteMode};
 use tokio_util::sync::CancellationToken;
 
 const SHARDS: u32 = 3;
@@ -46,7 +43,7 @@ fn dump_file_of_migration(shard: u32, migration: u64) -> (Vec<u8>, ManifestFile)
     let mut writer = DumpWriter::new(Vec::new(), key(shard), header).unwrap();
     for number in 0..3_000_u32 {
         let name = format!("shard {shard} key {number:06}");
-        let value = crate::support::random_bytes(60);
+        let value = random_bytes(60);
         let row = RowRef {
             kind: RowKind::Data,
             key: name.as_bytes(),
@@ -80,10 +77,7 @@ pub async fn upload_dump(target: &Target) -> Manifest {
     let mut files = Vec::new();
     for shard in 0..SHARDS {
         let (bytes, mut listed) = dump_file(shard);
-        let path = dir.path().join(shard.to_string());
-        std::fs::write(&path, &bytes).unwrap();
-        let job =
-            UploadJob { key: key(shard), path, length: listed.length, blake3: listed.blake3, resume: None };
+        let job = job(dir.path(), &listed.key, &bytes);
         listed.etag = uploader.upload(&job, recorder(), &CancellationToken::new()).await.unwrap().etag;
         files.push(listed);
     }
@@ -109,6 +103,13 @@ pub async fn upload_dump(target: &Target) -> Manifest {
     manifest
 }
 
+async fn bucket_with_dump() -> (FakeS3, Target, Manifest) {
+    let fake = fake_s3::start().await;
+    let target = open(Mode::Bucket, &fake.endpoint).await;
+    let manifest = upload_dump(&target).await;
+    (fake, target, manifest)
+}
+
 /// Modifies a stored object without updating its ETag, like silent disk corruption.
 fn corrupt_object(fake: &FakeS3, key: &str, change: impl FnOnce(&mut Vec<u8>)) {
     let mut store = fake.store.lock();
@@ -118,35 +119,27 @@ fn corrupt_object(fake: &FakeS3, key: &str, change: impl FnOnce(&mut Vec<u8>)) {
     found.1.bytes = bytes.into();
 }
 
-#[derive(Default)]
-struct VerifiedBytes(AtomicU64);
-
-impl VerifyEvents for VerifiedBytes {
-    fn bytes_verified(&self, bytes: u64) {
-        self.0.fetch_add(bytes, Ordering::SeqCst);
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn intact_dump_verifies() {
     for mode in MODES {
-        let fake = crate::support::fake_s3::start().await;
+        let fake = fake_s3::start().await;
         let target = open(mode, &fake.endpoint).await;
         assert_eq!(
-            target.verify(VerifyDepth::Shallow, &NoopVerifyEvents).await.unwrap_err().code(),
+            target.verify(VerifyDepth::Shallow, |_| {}).await.unwrap_err().code(),
             "object_missing",
             "{mode:?}"
         );
         target.check_writable().await.unwrap();
         let manifest = upload_dump(&target).await;
-        let events = VerifiedBytes::default();
+        let verified_bytes = Cell::new(0);
         for depth in [VerifyDepth::Shallow, VerifyDepth::Deep] {
-            let verified = target.verify(depth, &events).await.unwrap();
+            let verified =
+                target.verify(depth, |bytes| verified_bytes.update(|sum| sum + bytes)).await.unwrap();
             assert!(verified.damaged.is_empty(), "{mode:?}: {:?}", verified.damaged);
             assert_eq!(verified.manifest, manifest);
             assert_eq!(verified.sums, (depth == VerifyDepth::Deep).then_some(manifest.sums));
         }
-        assert_eq!(events.0.load(Ordering::SeqCst), manifest.sums.data.bytes, "{mode:?}");
+        assert_eq!(verified_bytes.get(), manifest.sums.data.bytes, "{mode:?}");
     }
 }
 
@@ -163,18 +156,16 @@ async fn corruption_is_detected_and_names_the_file() {
     for (case, change, shallow) in
         [("flipped", flip, false), ("cut", cut, true), ("another file", swap, true)]
     {
-        let fake = crate::support::fake_s3::start().await;
-        let target = open(Mode::Bucket, &fake.endpoint).await;
-        upload_dump(&target).await;
+        let (fake, target, _) = bucket_with_dump().await;
         corrupt_object(&fake, &key(1), change);
         if case == "another file" {
             corrupt_object(&fake, &key(1), |bytes| bytes.extend_from_slice(b"longer"));
         }
-        let found = target.verify(VerifyDepth::Shallow, &NoopVerifyEvents).await.unwrap().damaged;
+        let found = damaged(&target, VerifyDepth::Shallow).await;
         assert_eq!(found.len(), usize::from(shallow), "{case}: {found:?}");
-        let found = target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged;
-        let [(damaged, error)] = &found[..] else { panic!("{case}: {found:?}") };
-        assert_eq!(*damaged, key(1));
+        let found = damaged(&target, VerifyDepth::Deep).await;
+        let [(file, error)] = &found[..] else { panic!("{case}: {found:?}") };
+        assert_eq!(*file, key(1));
         assert_eq!((error.code(), error.is_retryable()), ("dump_damaged", false), "{case}: {error}");
         assert!(error.to_string().contains(&key(1)), "{error}");
     }
@@ -182,9 +173,7 @@ async fn corruption_is_detected_and_names_the_file() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_or_swapped_file_is_reported() {
-    let fake = crate::support::fake_s3::start().await;
-    let target = open(Mode::Bucket, &fake.endpoint).await;
-    let manifest = upload_dump(&target).await;
+    let (fake, target, manifest) = bucket_with_dump().await;
     fake.store.lock().objects.retain(|name, _| !name.ends_with(&key(2)));
     // Replace shard 1's file with shard 0's, keeping the expected ETag and size.
     let other = dump_file(0).0;
@@ -193,7 +182,7 @@ async fn missing_or_swapped_file_is_reported() {
         *bytes = other;
         bytes.resize(length, 0)
     });
-    let found = target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged;
+    let found = damaged(&target, VerifyDepth::Deep).await;
     let keys: Vec<&str> = found.iter().map(|(key, _)| &key[..]).collect();
     assert_eq!(keys, [key(1), key(2)], "{found:?}");
 }
@@ -201,9 +190,7 @@ async fn missing_or_swapped_file_is_reported() {
 /// The files are valid in themselves but are not the ones that the manifest lists.
 #[tokio::test(flavor = "multi_thread")]
 async fn valid_file_under_wrong_key_is_detected() {
-    let fake = crate::support::fake_s3::start().await;
-    let target = open(Mode::Bucket, &fake.endpoint).await;
-    let manifest = upload_dump(&target).await;
+    let (fake, target, manifest) = bucket_with_dump().await;
     // Same shard and size, but a different cloud migration id in the header: only the digest check detects
     // this.
     let other = dump_file_of_migration(1, 2).0;
@@ -219,7 +206,7 @@ async fn valid_file_under_wrong_key_is_detected() {
     let forged = Manifest { files, sums, bytes, ..manifest }.to_json();
     corrupt_object(&fake, &key(2), |bytes| *bytes = dump_file(0).0);
     corrupt_object(&fake, MANIFEST_NAME, |bytes| *bytes = forged);
-    let found = target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged;
+    let found = damaged(&target, VerifyDepth::Deep).await;
     let [(first, digest), (second, header)] = &found[..] else { panic!("{found:?}") };
     assert_eq!((first, second), (&key(1), &key(2)));
     assert!(
@@ -232,25 +219,21 @@ async fn valid_file_under_wrong_key_is_detected() {
 /// Copying a dump with other tools can change its ETags. The content then decides.
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_with_different_etags_is_verified_by_its_content() {
-    let fake = crate::support::fake_s3::start().await;
-    let target = open(Mode::Bucket, &fake.endpoint).await;
-    upload_dump(&target).await;
+    let (fake, target, _) = bucket_with_dump().await;
     let copied =
         fake.store.lock().objects.iter_mut().find(|(name, _)| name.ends_with(&key(1))).map(|(_, object)| {
             object.etag = "0123-2".to_owned();
         });
     assert!(copied.is_some());
-    assert_eq!(target.verify(VerifyDepth::Shallow, &NoopVerifyEvents).await.unwrap().damaged.len(), 0);
-    assert_eq!(target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged.len(), 0);
+    assert_eq!(damaged(&target, VerifyDepth::Shallow).await.len(), 0);
+    assert_eq!(damaged(&target, VerifyDepth::Deep).await.len(), 0);
     corrupt_object(&fake, &key(1), |bytes| bytes[100] ^= 1);
-    assert_eq!(target.verify(VerifyDepth::Shallow, &NoopVerifyEvents).await.unwrap().damaged.len(), 1);
+    assert_eq!(damaged(&target, VerifyDepth::Shallow).await.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn newer_corrupt_or_forged_manifest_is_rejected() {
-    let fake = crate::support::fake_s3::start().await;
-    let target = open(Mode::Bucket, &fake.endpoint).await;
-    let manifest = upload_dump(&target).await;
+    let (fake, target, manifest) = bucket_with_dump().await;
     let json = String::from_utf8(manifest.to_json()).unwrap();
     let forged = Manifest { files: manifest.files[1..].to_vec(), ..manifest.clone() };
     let mut outside = manifest.clone();
@@ -266,7 +249,7 @@ async fn newer_corrupt_or_forged_manifest_is_rejected() {
     ];
     for (text, code) in cases {
         corrupt_object(&fake, MANIFEST_NAME, |bytes| *bytes = text.clone().into_bytes());
-        let error = target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap_err();
+        let error = target.verify(VerifyDepth::Deep, |_| {}).await.unwrap_err();
         assert_eq!((error.code(), error.is_retryable()), (code, false), "{error}");
     }
 }
@@ -274,8 +257,8 @@ async fn newer_corrupt_or_forged_manifest_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_download_resumes_at_offset() {
     for mode in MODES {
-        let fake = crate::support::fake_s3::start().await;
-        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
+        let fake = fake_s3::start().await;
+        let proxy = proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
         let manifest = upload_dump(&target).await;
         // Truncate the first two responses for each file halfway through.
@@ -287,7 +270,7 @@ async fn interrupted_download_resumes_at_offset() {
             *count += u32::from(is_file);
             if is_file && *count <= 2 { Fault::TruncateReply } else { Fault::Pass }
         });
-        let verified = target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap();
+        let verified = target.verify(VerifyDepth::Deep, |_| {}).await.unwrap();
         assert!(
             verified.damaged.is_empty() && proxy.faults_injected() == 6,
             "{mode:?}: {} {:?}",
@@ -316,17 +299,8 @@ async fn interrupted_download_resumes_at_offset() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_bucket_is_reported_before_any_write() {
-    let fake = crate::support::fake_s3::start().await;
-    let location = flotilla_objstore::Location {
-        url: "s3://mistyped/p".to_owned(),
-        ..flotilla_objstore::Location::default()
-    };
-    let target = Target::with_credentials(
-        &location,
-        &crate::support::credentials(&fake.endpoint),
-        crate::support::fast_retries(),
-    )
-    .unwrap();
+    let fake = fake_s3::start().await;
+    let target = open_url("s3://mistyped/p", &credentials(&fake.endpoint));
     let error = target.check_writable().await.unwrap_err();
     assert_eq!((error.code(), error.is_retryable()), ("target_no_bucket", false), "{error}");
     assert!(fake.log.lock().iter().all(|line| !line.starts_with("PUT")));
@@ -334,12 +308,8 @@ async fn missing_bucket_is_reported_before_any_write() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gc_deletes_only_orphans() {
-    let fake = crate::support::fake_s3::start().await;
+    let fake = fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
-    let small = |key: &'static str| {
-        let target = target.clone();
-        async move { target.put(key, "x".into(), WriteMode::Overwrite).await.map(drop) }
-    };
     for key in [
         "m1-a0/g1/s00000-0000.kvd",
         "m1-a1/g1/left.kvd",
@@ -348,7 +318,7 @@ async fn gc_deletes_only_orphans() {
         "holiday/m1-a1.jpg",
         "m2-a3-photos/cat.jpg",
     ] {
-        small(key).await.unwrap();
+        target.put(key, "x".into(), WriteMode::Overwrite).await.unwrap();
     }
     upload_dump(&target).await;
     target.bucket().unwrap().create_upload("m1-a0/g1/s00001-0000.kvd", 3).await.unwrap();
@@ -363,7 +333,7 @@ async fn gc_deletes_only_orphans() {
     );
     target.delete_orphans(&orphans).await.unwrap();
     assert_eq!(target.find_orphans(&active).await.unwrap(), flotilla_objstore::Orphans::default());
-    assert!(target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged.is_empty());
+    assert!(damaged(&target, VerifyDepth::Deep).await.is_empty());
     assert_eq!(fake.store.lock().uploads.len(), 1, "the active migration's upload must be kept");
     corrupt_object(&fake, MANIFEST_NAME, |bytes| bytes.truncate(10));
     assert!(
@@ -374,9 +344,7 @@ async fn gc_deletes_only_orphans() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gc_spares_uploads_with_parts_under_manifest_keys() {
-    let fake = crate::support::fake_s3::start().await;
-    let target = open(Mode::Bucket, &fake.endpoint).await;
-    upload_dump(&target).await;
+    let (_, target, _) = bucket_with_dump().await;
     let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
     for key in [&key(0), "m1-a1/g1/left.kvd"] {
         let upload = target.bucket().unwrap().create_upload(key, 1).await.unwrap();
@@ -397,13 +365,11 @@ async fn gc_spares_uploads_with_parts_under_manifest_keys() {
 /// A cloud migration can be cancelled after it wrote the manifest but before it is marked as done.
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_objects_removes_only_its_own_manifest() {
-    let fake = crate::support::fake_s3::start().await;
-    let target = open(Mode::Bucket, &fake.endpoint).await;
-    upload_dump(&target).await;
+    let (_, target, _) = bucket_with_dump().await;
     target.put("m2-a1/g1/s00000-0000.kvd", "x".into(), WriteMode::Overwrite).await.unwrap();
     assert_eq!(target.delete_objects("m2-a1").await.unwrap(), 1);
     assert!(
-        target.verify(VerifyDepth::Shallow, &NoopVerifyEvents).await.unwrap().damaged.is_empty(),
+        damaged(&target, VerifyDepth::Shallow).await.is_empty(),
         "the dump of migration 1 must stay intact"
     );
     assert_eq!(target.delete_objects("m1-a1").await.unwrap(), u64::from(SHARDS) + 1);
@@ -415,13 +381,13 @@ async fn delete_objects_removes_only_its_own_manifest() {
 /// uploads but keeps the dump.
 #[tokio::test(flavor = "multi_thread")]
 async fn sealed_dump_is_not_deleted() {
-    let fake = crate::support::fake_s3::start().await;
+    let fake = fake_s3::start().await;
     let target = open(Mode::Store, &fake.endpoint).await;
     target.bucket().unwrap().create_upload("m1-a1/g1/left.kvd", 1).await.unwrap();
     upload_dump(&target).await;
     assert_eq!(target.abort_uploads("m1-a1", &[]).await.unwrap(), 1);
     assert_eq!(target.delete_objects("m1-a1").await.unwrap(), 0);
-    assert!(target.verify(VerifyDepth::Deep, &NoopVerifyEvents).await.unwrap().damaged.is_empty());
+    assert!(damaged(&target, VerifyDepth::Deep).await.is_empty());
 }
 
 /// The endpoint is supplied by the user and is untrusted, so the size of its responses must be bounded.
@@ -440,16 +406,16 @@ async fn oversized_response_is_rejected() {
 #[tokio::test]
 async fn futures_are_send() {
     fn is_send<T: Send>(_: T) {}
-    let fake = crate::support::fake_s3::start().await;
+    let fake = fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     let uploader = Uploader::new(target.clone(), UploadLimits::default());
     let (bytes, listed) = dump_file(0);
-    let job = crate::support::job(tempfile::tempdir().unwrap().path(), "x", &bytes);
+    let job = job(tempfile::tempdir().unwrap().path(), "x", &bytes);
     let active = BTreeSet::new();
     let orphans = flotilla_objstore::Orphans::default();
     let cancel = CancellationToken::new();
     is_send(uploader.upload(&job, recorder(), &cancel));
-    is_send(target.verify(VerifyDepth::Deep, &NoopVerifyEvents));
+    is_send(target.verify(VerifyDepth::Deep, |_| {}));
     is_send(target.find_orphans(&active));
     is_send(target.delete_orphans(&orphans));
     is_send(target.abort_uploads("x", &[]));

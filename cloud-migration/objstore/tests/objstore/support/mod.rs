@@ -13,8 +13,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use flotilla_dump::Digest;
 use flotilla_objstore::{
-    Credentials, FailureClass, Location, MigrationStore, MultipartUpload, RequestOptions, ResumeState,
-    RetryPolicy, ServerOptions, Target, UploadEvents, UploadJob, UploadLimits, Uploader,
+    Credentials, FailureClass, Location, MigrationStore, MultipartUpload, ObjstoreError, RequestOptions,
+    ResumeState, RetryPolicy, ServerOptions, Target, UploadEvents, UploadJob, UploadLimits, Uploader,
+    VerifyDepth,
 };
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -50,9 +51,19 @@ pub fn fast_retries() -> RequestOptions {
     RequestOptions { idle_timeout: Duration::from_secs(60), retries }
 }
 
+pub fn open_url(url: &str, credentials: &Credentials) -> Target {
+    let location = Location { url: url.to_owned(), ..Location::default() };
+    Target::with_credentials(&location, credentials, fast_retries()).unwrap()
+}
+
 pub fn open_bucket(endpoint: &str, prefix: &str, options: RequestOptions) -> Target {
     let location = Location { url: format!("s3://{BUCKET}/{prefix}"), ..Location::default() };
     Target::with_credentials(&location, &credentials(endpoint), options).unwrap()
+}
+
+/// Returns the key and the error of each damaged file of the dump at `target`.
+pub async fn damaged(target: &Target, depth: VerifyDepth) -> Vec<(String, ObjstoreError)> {
+    target.verify(depth, |_| {}).await.unwrap().damaged
 }
 
 /// Starts a migration store for the bucket at `endpoint` and returns its URL.
@@ -145,7 +156,7 @@ impl UploadEvents for EventRecorder {
         Ok(())
     }
 
-    fn part_done(&self, number: u32, etag: &str, _: u64) {
+    fn part_done(&self, number: u32, etag: &str) {
         self.parts.lock().insert(number, etag.to_owned());
         self.completion_order.lock().push(number);
     }

@@ -46,6 +46,34 @@ pub enum Fault {
     FlipByte,
 }
 
+impl Fault {
+    /// Returns a plan that injects this fault into the upload of each part after number `last_intact`.
+    pub fn after_part(self, last_intact: u32) -> impl Fn(&RequestInfo) -> Fault + Send + Sync {
+        move |request: &RequestInfo| match request.part() {
+            Some(part) if part > last_intact => self.clone(),
+            _ => Fault::Pass,
+        }
+    }
+
+    /// Returns a plan that injects this fault into the upload of every part.
+    pub fn in_every_part(self) -> impl Fn(&RequestInfo) -> Fault + Send + Sync {
+        self.after_part(0)
+    }
+
+    /// Returns a plan that injects this fault into the first `times` requests that `is_chosen` accepts.
+    pub fn in_first(
+        self,
+        times: usize,
+        is_chosen: fn(&RequestInfo) -> bool,
+    ) -> impl Fn(&RequestInfo) -> Fault + Send + Sync {
+        let hits = AtomicUsize::new(0);
+        move |request: &RequestInfo| {
+            let inject = is_chosen(request) && hits.fetch_add(1, Ordering::SeqCst) < times;
+            if inject { self.clone() } else { Fault::Pass }
+        }
+    }
+}
+
 /// The properties of a request that a fault plan can inspect.
 #[derive(Clone, Debug)]
 pub struct RequestInfo {
@@ -54,8 +82,6 @@ pub struct RequestInfo {
     pub query: String,
     /// The number of requests that preceded this one.
     pub nth: usize,
-    /// The `Content-Length`, or 0 if absent.
-    pub length: u64,
 }
 
 impl RequestInfo {
@@ -85,7 +111,7 @@ struct Shared {
     upstream: String,
     client: reqwest::Client,
     plan: Mutex<Arc<FaultPlan>>,
-    requests: Mutex<Vec<RequestInfo>>,
+    requests: AtomicUsize,
     faults_injected: AtomicUsize,
     /// The total `Content-Length` of all `UploadPart` requests, whether forwarded or not.
     part_bytes: AtomicU64,
@@ -100,7 +126,7 @@ pub async fn start(upstream: &str, plan: impl Fn(&RequestInfo) -> Fault + Send +
         upstream: upstream.to_owned(),
         client,
         plan: Mutex::new(Arc::new(plan)),
-        requests: Mutex::default(),
+        requests: AtomicUsize::new(0),
         faults_injected: AtomicUsize::new(0),
         part_bytes: AtomicU64::new(0),
     });
@@ -133,9 +159,9 @@ impl Proxy {
         self.shared.faults_injected.load(Ordering::SeqCst)
     }
 
-    /// Clears the request log and the count of part bytes.
+    /// Resets the counts of requests and of part bytes.
     pub fn reset_request_log(&self) {
-        self.shared.requests.lock().clear();
+        self.shared.requests.store(0, Ordering::SeqCst);
         self.shared.part_bytes.store(0, Ordering::SeqCst);
     }
 
@@ -212,18 +238,15 @@ impl Shared {
     fn log_request(&self, request: &Request<Incoming>) -> RequestInfo {
         let length =
             request.headers().get("content-length").and_then(|value| value.to_str().ok()?.parse().ok());
-        let mut all = self.requests.lock();
         let info = RequestInfo {
             method: request.method().to_string(),
             path: request.uri().path().to_owned(),
             query: request.uri().query().unwrap_or_default().to_owned(),
-            nth: all.len(),
-            length: length.unwrap_or(0),
+            nth: self.requests.fetch_add(1, Ordering::SeqCst),
         };
         if info.part().is_some() {
-            self.part_bytes.fetch_add(info.length, Ordering::SeqCst);
+            self.part_bytes.fetch_add(length.unwrap_or(0), Ordering::SeqCst);
         }
-        all.push(info.clone());
         info
     }
 
