@@ -11,34 +11,14 @@ use flotilla_proto::kv_v1::Code;
 use flotilla_shardkv::api::freeze::{Freeze, FreezeProof, RenewFreeze, SetFence, Thaw};
 use flotilla_types::{ConfigNum, GroupId};
 
-/// The parameters of a freeze.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct FreezeSpec {
-    /// The id of the freeze.
-    pub freeze: u64,
-    /// The id of the cloud migration that holds the freeze.
-    pub migration: u64,
-    /// How long a group stays frozen without a renewal.
-    pub lease_ms: u64,
-    /// Whether writes should wait for the thaw.
-    pub writes_wait: bool,
-}
-
-/// Makes group `gid` read-only at `config`. Returns once the freeze is applied and the group has finished
+/// Makes group `gid` read-only. Returns once the freeze is applied and the group has finished
 /// the transactions that it had prepared.
 ///
 /// # Errors
 /// Fails if no leader responds, the group refuses the freeze, a transaction stays open for a second, or the
 /// group was thawed again before it replied.
-pub async fn freeze(
-    peers: &GroupClient,
-    gid: GroupId,
-    config: ConfigNum,
-    spec: FreezeSpec,
-) -> Result<FreezeAck, ActionError> {
-    let FreezeSpec { freeze, migration, lease_ms, writes_wait } = spec;
-    let step = Freeze { freeze, migration, config: config.get(), lease_ms, now_ms: 0, writes_wait };
-    let response = send_step(peers, gid, config, Step::Freeze(step)).await?;
+pub async fn freeze(peers: &GroupClient, gid: GroupId, freeze: Freeze) -> Result<FreezeAck, ActionError> {
+    let response = send_step(peers, gid, ConfigNum(freeze.config), Step::Freeze(freeze)).await?;
     let index = response.index;
     let term = response.term;
     let proof = extract_proof(gid, response)?;

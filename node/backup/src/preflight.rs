@@ -14,8 +14,8 @@ use flotilla_shardctrler::api::GroupState;
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 use tokio::time::timeout;
 
-use super::job_client::JobClient;
 use super::{shared_directory, target};
+use crate::BackupContext;
 
 /// The timeout for all requests of the target check together.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,9 +26,7 @@ const ESTIMATED_BYTES_PER_SECOND: u64 = 100 << 20;
 
 /// Runs the checks, and returns their results with an estimate of the dump's size and duration.
 pub async fn run(
-    env: &Environment,
-    topology: &Topology,
-    job_client: &JobClient,
+    context: &BackupContext,
     target: Option<JobTarget>,
     options: Option<JobOptions>,
 ) -> PreflightResponse {
@@ -42,7 +40,7 @@ pub async fn run(
     if checks[0].ok {
         let directory = target.is_directory().then(|| target.url.clone());
         let job = Job { target: Some(target), ..Job::default() };
-        let result = timeout(TARGET_TIMEOUT, check_target(env, &job)).await;
+        let result = timeout(TARGET_TIMEOUT, check_target(&context.env, &job)).await;
         let timed_out = |_| {
             Err(retryable_failure(
                 "target_unreachable",
@@ -51,12 +49,12 @@ pub async fn run(
         };
         checks.push(check_result("target", result.unwrap_or_else(timed_out)));
         if let Some(url) = directory.filter(|_| checks[1].ok) {
-            checks.push(check_shared(env, job_client, &url).await);
+            checks.push(check_shared(context, &url).await);
         }
     }
-    let nodes = job_client.all_worker_statuses().await;
+    let nodes = context.job_client.all_worker_statuses().await;
     let summaries = summarize_groups(&nodes);
-    checks.push(check_result("groups", check_groups(topology, &summaries)));
+    checks.push(check_result("groups", check_groups(&context.topology, &summaries)));
     checks.push(check_result("moves", check_moves(&nodes)));
     let bytes = summaries.values().map(|(bytes, _)| bytes).sum();
     checks.push(check_result("disks", check_disks(&nodes, &summaries)));
@@ -64,20 +62,18 @@ pub async fn run(
 }
 
 /// Runs the checks that a job does not repeat before its freeze, and returns the first failure.
-pub async fn check_cluster(
-    env: &Environment,
-    topology: &Topology,
-    job_client: &JobClient,
-    target: &JobTarget,
-) -> Option<JobFailure> {
+pub async fn check_cluster(context: &BackupContext, target: &JobTarget) -> Option<JobFailure> {
     if target.is_directory()
-        && let Err(failure) = shared_directory::check_on_all_nodes(env, job_client, &target.url).await
+        && let Err(failure) = shared_directory::check_on_all_nodes(context, &target.url).await
     {
         return Some(failure);
     }
-    let nodes = job_client.all_worker_statuses().await;
+    let nodes = context.job_client.all_worker_statuses().await;
     let summaries = summarize_groups(&nodes);
-    check_groups(topology, &summaries).and(check_moves(&nodes)).and(check_disks(&nodes, &summaries)).err()
+    check_groups(&context.topology, &summaries)
+        .and(check_moves(&nodes))
+        .and(check_disks(&nodes, &summaries))
+        .err()
 }
 
 fn check_result(name: &str, result: Result<(), JobFailure>) -> PreflightCheck {
@@ -105,8 +101,8 @@ async fn check_target(env: &Environment, job: &Job) -> Result<(), JobFailure> {
 }
 
 /// Checks that all nodes see the same directory. A node that is down does not prevent a backup.
-async fn check_shared(env: &Environment, job_client: &JobClient, url: &str) -> PreflightCheck {
-    match shared_directory::check_on_all_nodes(env, job_client, url).await {
+async fn check_shared(context: &BackupContext, url: &str) -> PreflightCheck {
+    match shared_directory::check_on_all_nodes(context, url).await {
         Ok(silent) if !silent.is_empty() => PreflightCheck {
             message: format!("nodes {silent:?} did not respond and were not checked"),
             ..check_result("shared", Ok(()))

@@ -92,7 +92,7 @@ async fn start_backups(context: &BackupContext) {
             // Without these checks, each attempt would freeze the healthy groups while another one is down.
             drop(group);
             let target = schedule.target.clone().unwrap_or_default();
-            preflight::check_cluster(&context.env, &context.topology, &context.job_client, &target).await
+            preflight::check_cluster(context, &target).await
         } else {
             continue;
         };

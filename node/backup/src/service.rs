@@ -2,14 +2,15 @@
 //!
 //! Every node serves it. A node that does not lead the controller answers with a redirect to the leader.
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{Create, Empty, Forget, Kind, SetSchedule};
 use flotilla_cloud_migration::{
     BackupSchedule, ChangeCutoverRequest, Command, CutoverState, Job, JobOptions, JobTarget,
 };
-use flotilla_node_data::controller::job_cache::JobsSnapshot;
 use flotilla_node_data::replica::HostedReplica;
 use flotilla_node_data::status::redact;
 use flotilla_proto::migration_v1::migration_service_server::MigrationService;
@@ -120,14 +121,7 @@ impl MigrationHandler {
             );
             Status::resource_exhausted(message)
         })?;
-        Ok(preflight::run(
-            &self.context.env,
-            &self.context.topology,
-            &self.context.job_client,
-            target,
-            options,
-        )
-        .await)
+        Ok(preflight::run(&self.context, target, options).await)
     }
 
     /// Returns why `schedule` is invalid, if it is.
@@ -191,13 +185,12 @@ impl MigrationHandler {
         }
     }
 
-    /// Reads all jobs, like [`Self::read`]. The result's `revision`, `last_id` and `latest_restore` are not
-    /// set.
-    async fn read_jobs(&self, consistency: Consistency) -> Result<Option<JobsSnapshot>, Status> {
-        let Some(QueryResult::Migrations(jobs)) = self.read(Query::Migrations, consistency).await? else {
-            return Ok(None);
-        };
-        Ok(Some(JobsSnapshot { is_loaded: true, jobs, ..JobsSnapshot::default() }))
+    /// Reads all jobs, like [`Self::read`].
+    async fn read_jobs(&self, consistency: Consistency) -> Result<Option<Arc<BTreeMap<u64, Job>>>, Status> {
+        match self.read(Query::Migrations, consistency).await? {
+            Some(QueryResult::Migrations(jobs)) => Ok(Some(jobs)),
+            _ => Ok(None),
+        }
     }
 
     /// Waits up to `wait` for a revision newer than `after`. Returns early if the node shuts down.
@@ -262,9 +255,9 @@ async fn worker_statuses(quota: ClientQuota, client: JobClient, job: Job) -> Vec
     client.assigned_worker_statuses(&job).await
 }
 
-fn find_job(cached: &JobsSnapshot, id: u64) -> Option<Job> {
-    let latest = || cached.jobs.values().next_back();
-    if id == 0 { latest().cloned() } else { cached.jobs.get(&id).cloned() }
+/// Returns job `id`, or the latest job for 0.
+fn find_job(jobs: &BTreeMap<u64, Job>, id: u64) -> Option<&Job> {
+    if id == 0 { jobs.values().next_back() } else { jobs.get(&id) }
 }
 
 #[tonic::async_trait]
@@ -293,11 +286,9 @@ impl MigrationService for MigrationHandler {
         record_key(&self.context.env, target.as_mut());
         // Skip the preflight checks while a migration is active: the controller's response about that
         // migration takes precedence over any problem with the target.
-        let active = self
-            .read_jobs(Consistency::Stale)
-            .await?
-            .and_then(|cached| cached.jobs.values().find(|job| !job.state().is_terminal()).map(|job| job.id));
-        if !skip_preflight && active.is_none() && !self.is_repeated(request_id) {
+        let jobs = self.read_jobs(Consistency::Stale).await?.unwrap_or_default();
+        let is_idle = jobs.values().all(|job| job.state().is_terminal());
+        if !skip_preflight && is_idle && !self.is_repeated(request_id) {
             let report = self.run_preflight(target.clone(), options).await?;
             let failed = report.checks.into_iter().find(|check| !check.ok);
             // The first attempt may have been applied meanwhile, or this leader may have been behind.
@@ -344,11 +335,11 @@ impl MigrationService for MigrationHandler {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let quota = ClientQuota::of(&request)?;
         let GetRequest { id, stale } = request.into_inner();
-        let Some(cached) = self.read_jobs(Consistency::stale_if(stale)).await? else {
+        let Some(jobs) = self.read_jobs(Consistency::stale_if(stale)).await? else {
             let redirect = Some(self.leader_hint());
             return Ok(Response::new(GetResponse { leader: redirect, ..GetResponse::default() }));
         };
-        let job = find_job(&cached, id);
+        let job = find_job(&jobs, id).cloned();
         let workers = match &job {
             Some(job) => worker_statuses(quota, self.context.job_client.clone(), job.clone()).await,
             None => Vec::new(),
@@ -376,11 +367,11 @@ impl MigrationService for MigrationHandler {
                 restore: machine.latest_restore().map(|record| (**record).clone()),
             }));
         }
-        let Some(cached) = self.read_jobs(Consistency::stale_if(stale)).await? else {
+        let Some(jobs) = self.read_jobs(Consistency::stale_if(stale)).await? else {
             let redirect = Some(self.leader_hint());
             return Ok(Response::new(ListResponse { leader: redirect, ..ListResponse::default() }));
         };
-        let jobs = cached.jobs.values().cloned().collect();
+        let jobs = jobs.values().cloned().collect();
         Ok(Response::new(ListResponse { jobs, ..ListResponse::default() }))
     }
 
@@ -388,12 +379,8 @@ impl MigrationService for MigrationHandler {
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let jobs_rx = self.context.jobs.watch();
-        let requested_id = request.get_ref().id;
-        let id = if requested_id > 0 {
-            requested_id
-        } else {
-            find_job(&jobs_rx.borrow(), 0).map_or(0, |job| job.id)
-        };
+        let id = request.get_ref().id;
+        let id = find_job(&jobs_rx.borrow().jobs, id).map_or(id, |job| job.id);
         let job_client = self.context.job_client.clone();
         let stop = self.context.replicas.shutdown_token().clone();
         let quota = ClientQuota::of(&request)?;

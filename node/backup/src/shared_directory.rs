@@ -10,25 +10,22 @@ use flotilla_env::Environment;
 use flotilla_objstore::{ObjstoreError, Target, WriteMode};
 use flotilla_proto::migration_v1::CheckDirectoryRequest;
 
-use super::job_client::JobClient;
 use super::target;
+use crate::BackupContext;
 
 /// Runs the check from the controller's leader, and returns the nodes that did not respond.
 ///
 /// # Errors
 /// Fails if this node cannot write to the directory, or a node that responds fails [`check_on_this_node`].
-pub async fn check_on_all_nodes(
-    env: &Environment,
-    job_client: &JobClient,
-    url: &str,
-) -> Result<Vec<u64>, JobFailure> {
+pub async fn check_on_all_nodes(context: &BackupContext, url: &str) -> Result<Vec<u64>, JobFailure> {
+    let env = &context.env;
     let to_failure = |error| target::job_failure(&error, JobState::Init);
     let request = CheckDirectoryRequest { url: url.to_owned(), probe: env.random.next_u64() };
     let directory = open(env, url).map_err(to_failure)?;
     let name = probe_name(&request);
     directory.put(&name, Bytes::new(), WriteMode::CreateOnly).await.map_err(to_failure)?;
     // A task of its own deletes the file, so that it also does if the caller goes away.
-    let job_client = job_client.clone();
+    let job_client = context.job_client.clone();
     let (done, result) = tokio::sync::oneshot::channel();
     env.spawner.spawn(async move {
         let responses = job_client.check_directory(&request).await;

@@ -165,14 +165,9 @@ impl StagingArea {
     /// # Errors
     /// Fails if the directory exists but cannot be removed.
     pub fn discard(&self, id: u64) -> io::Result<()> {
-        let checkpoints = {
-            let mut checkpoints = self.0.checkpoints.lock();
-            let later = checkpoints.split_off(&(id + 1, GroupId(0)));
-            let removed = checkpoints.split_off(&(id, GroupId(0)));
-            checkpoints.extend(later);
-            removed
-        };
-        drop(checkpoints);
+        // The checkpoints are dropped after the lock is released.
+        let removed: Vec<_> = self.0.checkpoints.lock().extract_if(.., |key, _| key.0 == id).collect();
+        drop(removed);
         match self.files().remove_dir_all(&self.job_dir(id)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),

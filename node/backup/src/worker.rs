@@ -15,7 +15,7 @@ use flotilla_node_data::controller::job_cache::JobsSnapshot;
 use flotilla_objstore::ObjstoreError;
 use flotilla_proto::migration_v1::ChangeCode;
 use flotilla_types::GroupId;
-use futures::future::BoxFuture;
+use futures::FutureExt;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -345,7 +345,7 @@ impl Assignment {
         let files = self.fetch_files().await?;
         match job.state() {
             JobState::Dump => self.dump(&job, &files).await,
-            JobState::Upload => self.upload(&job, files).await,
+            JobState::Upload => self.upload(&job, &files).await,
             _ => {
                 let _ = timeout(POLL_INTERVAL, jobs_rx.changed()).await;
                 Ok(())
@@ -405,11 +405,8 @@ impl Assignment {
         let is_staged = |file: &DumpFile| {
             file.meta.as_ref().is_some_and(|meta| staging.has_file(job.dump_id(), file.index, meta.length))
         };
-        let dumps: Vec<BoxFuture<'_, Result<(), WorkerError>>> = files
-            .iter()
-            .filter(|file| !is_staged(file))
-            .map(|file| -> BoxFuture<'_, Result<(), WorkerError>> { Box::pin(self.dump_file(job, file)) })
-            .collect();
+        let missing = files.iter().filter(|file| !is_staged(file));
+        let dumps: Vec<_> = missing.map(|file| self.dump_file(job, file).boxed()).collect();
         stream::iter(dumps).buffer_unordered(CONCURRENT_DUMPS_MAX).try_collect::<()>().await?;
         // Other groups may take hours. Wait here instead of starting another step, which would fetch the
         // files of all groups from the controller again.
@@ -434,19 +431,13 @@ impl Assignment {
     ///
     /// The uploader admits `2 * parallel_parts` files per node. The concurrency here is twice that, so that
     /// the same number of finished files can wait to be recorded in the job.
-    async fn upload(&self, job: &Job, files: Vec<DumpFile>) -> Result<(), WorkerError> {
+    async fn upload(&self, job: &Job, files: &[DumpFile]) -> Result<(), WorkerError> {
         let gid = self.key.1;
         let uploader = self.worker.uploader(job);
         let uploader = uploader.map_err(|error| self.target_health.lock().on_error(job, &error))?;
-        let remaining: Vec<DumpFile> =
-            files.into_iter().filter(|file| file.stage() != FileStage::Done).collect();
         let concurrency = 4 * job.options.unwrap_or_default().with_defaults().parallel_parts as usize;
-        let uploads: Vec<BoxFuture<'_, Result<(), WorkerError>>> = remaining
-            .iter()
-            .map(|file| -> BoxFuture<'_, Result<(), WorkerError>> {
-                Box::pin(self.upload_file(&uploader, job, file))
-            })
-            .collect();
+        let remaining = files.iter().filter(|file| file.stage() != FileStage::Done);
+        let uploads: Vec<_> = remaining.map(|file| self.upload_file(&uploader, job, file).boxed()).collect();
         stream::iter(uploads).buffer_unordered(concurrency.max(1)).try_collect::<()>().await?;
         self.wait_for_job(|job| job.group(gid).is_none_or(|group| group.files_done >= group.files_planned))
             .await;

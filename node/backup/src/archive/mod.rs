@@ -236,8 +236,7 @@ impl Archiver<'_> {
             target.probe_write().await?;
             // A leader whose mount is missing must not replace the chain with one on its own disk.
             if matches!(target.address(), TargetAddress::Directory { .. }) {
-                let checked =
-                    check_on_all_nodes(&self.context.env, &self.context.job_client, self.schedule.url());
+                let checked = check_on_all_nodes(self.context, self.schedule.url());
                 Box::pin(checked).await.map_err(|failure| ActionError(failure.message))?;
             }
         }

@@ -64,8 +64,6 @@ pub struct CutShard {
     pub gid: GroupId,
     /// The counter after which the shard had all changes.
     pub archived: u64,
-    /// The size of those changes.
-    pub backlog_bytes: u64,
     /// The counter, and the other metadata that a dump would have.
     pub info: ShardExportInfo,
 }
@@ -256,7 +254,7 @@ fn validate(shards: u32, first: &Round, second: &Round) -> Result<Cut, ActionErr
         let clock = ShardClock::decode_from(after.clock.clone()).map_err(|it| ActionError(it.to_string()))?;
         let info =
             ShardExportInfo { shard: ShardId(shard), counter, time_ms, floor_ms, clock, bytes, sessions };
-        Ok(CutShard { gid: *gid, archived: after.archived, backlog_bytes: after.backlog_bytes, info })
+        Ok(CutShard { gid: *gid, archived: after.archived, info })
     };
     Ok(Cut { shards: (0..shards).map(validate_shard).collect::<Result<_, _>>()? })
 }

@@ -71,7 +71,7 @@ impl JobOwner {
             return TaskOutcome::Retry(format!("no eligible node of group {gid} is responding"));
         };
         let assign = Assign { gid, node, previous_assignment: group.assignment };
-        self.propose(Kind::Assign(assign)).await.map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
+        self.complete(Kind::Assign(assign)).await
     }
 }
 

@@ -15,6 +15,7 @@ use flotilla_dump::{DumpPlan, Manifest, ManifestAccess};
 use flotilla_env::failpoints::failpoint;
 use flotilla_objstore::{ListedUpload, ObjstoreError};
 use flotilla_proto::migration_v1::{ChangeCode, ChangeResponse};
+use flotilla_shardkv::api::freeze::Freeze;
 use flotilla_types::{ConfigNum, GroupId, Wire};
 use futures::future::BoxFuture;
 use tokio::sync::Mutex;
@@ -22,7 +23,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::BackupContext;
-use crate::freeze::{self, FreezeSpec};
+use crate::freeze;
 use crate::job_client::JobRpcError;
 use crate::target;
 
@@ -65,6 +66,11 @@ impl JobOwner {
     /// Fails like `JobClient::propose`.
     pub async fn propose(&self, kind: Kind) -> Result<ChangeResponse, JobRpcError> {
         self.context.job_client.propose(Command { id: self.id, epoch: self.epoch, kind: Some(kind) }).await
+    }
+
+    /// Ends a task with the command that records its result in the job.
+    pub async fn complete(&self, kind: Kind) -> TaskOutcome {
+        self.propose(kind).await.map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
     }
 
     /// Logs the job's new state, and updates the metrics if the state is terminal.
@@ -118,9 +124,7 @@ impl JobOwner {
 
     async fn advance(&self, state: JobState) -> TaskOutcome {
         let set_progress = SetProgress { state: state.into(), ..SetProgress::default() };
-        self.propose(Kind::SetProgress(set_progress))
-            .await
-            .map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
+        self.complete(Kind::SetProgress(set_progress)).await
     }
 
     /// Takes the cluster lock, checks that the target holds no dump yet, and advances the job to `Setup`. If
@@ -203,9 +207,7 @@ impl JobOwner {
         match self.request_freeze(job, gid, job_freeze).await {
             Ok(ack) => {
                 let frozen = GroupFrozen { gid, freeze: job_freeze.id, ack: Some(ack) };
-                self.propose(Kind::GroupFrozen(frozen))
-                    .await
-                    .map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
+                self.complete(Kind::GroupFrozen(frozen)).await
             }
             Err(reason) => {
                 let timeout_ms = job.options.unwrap_or_default().with_defaults().freeze_timeout_ms;
@@ -234,9 +236,9 @@ impl JobOwner {
     ) -> Result<FreezeAck, flotilla_node_data::replica::reconciler::ActionError> {
         let lease_ms = u64::try_from(FREEZE_LEASE.as_millis()).unwrap_or(u64::MAX);
         let writes_wait = job.options.unwrap_or_default().freeze_until().thaws_early();
-        let spec = FreezeSpec { freeze: job_freeze.id, migration: job.id, lease_ms, writes_wait };
-        let peers = &self.context.peers;
-        freeze::freeze(peers, GroupId(gid), ConfigNum(job_freeze.config), spec).await
+        let JobFreeze { id, config, .. } = job_freeze;
+        let step = Freeze { freeze: id, migration: job.id, config, lease_ms, now_ms: 0, writes_wait };
+        freeze::freeze(&self.context.peers, GroupId(gid), step).await
     }
 
     async fn verify_freeze(&self, job: &Job, gid: u64) -> TaskOutcome {
@@ -248,10 +250,7 @@ impl JobOwner {
         };
         let config = ConfigNum(job_freeze.config);
         match freeze::verify(&self.context.peers, GroupId(gid), config, job_freeze.id, ack).await {
-            Ok(true) => {
-                let verified = Kind::FreezeVerified(GroupRef { gid });
-                self.propose(verified).await.map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
-            }
+            Ok(true) => self.complete(Kind::FreezeVerified(GroupRef { gid })).await,
             Ok(false) => {
                 let message = format!(
                     "group {gid} was thawed or written to during the freeze: the dump would not be \
@@ -349,7 +348,7 @@ impl JobOwner {
             );
         }
         let done = CompensationDone { kind: compensation.kind, id: compensation.id, thaw_unconfirmed };
-        self.propose(Kind::CompensationDone(done)).await.map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
+        self.complete(Kind::CompensationDone(done)).await
     }
 
     async fn thaw(&self, job: &Job, gid: u64) -> Result<(), String> {

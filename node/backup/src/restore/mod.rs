@@ -166,9 +166,7 @@ impl From<JobRpcError> for RestoreError {
             JobRpcError::Refused { code: ChangeCode::Refused, message } => Self::NotReady(message),
             JobRpcError::Refused { code: ChangeCode::TooMany, message } => Self::TooManyUsers(message),
             JobRpcError::Refused { message, .. } => Self::Refused(message),
-            JobRpcError::Unreachable(reason) => {
-                Self::GroupUnreachable(ActionError(format!("the controller is unreachable: {reason}")))
-            }
+            JobRpcError::Unreachable(_) => Self::GroupUnreachable(ActionError(error.to_string())),
         }
     }
 }
