@@ -20,11 +20,7 @@ pub(crate) fn wanted_replicas(registry: &Registry, group: &GroupRecord) -> usize
 
 /// Returns whether `node` is drained and has no replica left, so that it may stay stopped.
 pub fn is_fully_drained(registry: &Registry, node: u64) -> bool {
-    let is_hosted = |group: &GroupRecord| {
-        let is_leaving = group.removing_replicas().iter().any(|replica| replica.node == node);
-        group.state() != GroupState::TornDown && (group.has_replica_on(node) || is_leaving)
-    };
-    registry.node(node).is_some_and(|record| record.drained) && !registry.groups.iter().any(is_hosted)
+    registry.node(node).is_some_and(|record| record.drained) && registry.groups_on_node(node).is_empty()
 }
 
 /// Returns the cluster setting `replicas`, or the number of nodes that are not drained if that is less.

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use flotilla_client::{Admin, Client};
-use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, Registry};
 use flotilla_types::{GroupId, NodeId};
 use serde_json::json;
 
@@ -71,7 +70,7 @@ pub async fn drain(global: &GlobalArgs, admin: &Admin, node: NodeId, wait: &Wait
         wait_until_done(global, &subject, revision, wait, |view| pending_drain(view, node.get())).await?;
     }
     let registry = admin.registry().await?;
-    let remaining = groups_on_node(&registry, node.get());
+    let remaining = registry.groups_on_node(node.get());
     if global.json {
         return output::json(
             &json!({ "node": node, "groups": remaining, "safe_to_stop": remaining.is_empty() }),
@@ -145,20 +144,8 @@ async fn view_with_scheduler(poller: &mut probe::Poller) -> Result<probe::Cluste
     Ok(view)
 }
 
-/// Returns the groups that have a replica on `node`, including replicas that are being removed.
-fn groups_on_node(registry: &Registry, node: u64) -> Vec<u64> {
-    let is_hosted = |group: &&GroupRecord| {
-        let is_leaving = group.removing_replicas().iter().any(|replica| replica.node == node);
-        group.state() != GroupState::TornDown && (group.has_replica_on(node) || is_leaving)
-    };
-    registry.groups.iter().filter(is_hosted).map(|group| group.gid).collect()
-}
-
 /// Describes the current step of the replica change of group `gid`, if one is in progress.
 pub fn pending_group_change(view: &probe::ClusterView, gid: u64) -> PendingWork {
-    if view.registry.revision == 0 {
-        return Some("waiting for the controller to respond".to_owned());
-    }
     let group = view.registry.group(gid)?;
     let change = group.change.as_ref()?;
     let Some((leader, replica)) = view.leader(gid) else {
@@ -187,10 +174,7 @@ fn format_lag(view: &probe::ClusterView, gid: u64, node: u64, last: u64) -> Stri
 }
 
 fn pending_drain(view: &probe::ClusterView, node: u64) -> PendingWork {
-    if view.registry.revision == 0 {
-        return Some("waiting for the controller to respond".to_owned());
-    }
-    let remaining = groups_on_node(&view.registry, node);
+    let remaining = view.registry.groups_on_node(node);
     let first = remaining.first()?;
     let changing =
         remaining.iter().find_map(|gid| Some(format!("group {gid}: {}", pending_group_change(view, *gid)?)));
@@ -203,7 +187,9 @@ fn pending_drain(view: &probe::ClusterView, node: u64) -> PendingWork {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use flotilla_proto::ctrl_v1::{GetSchedulerStatusResponse, Replica, ReplicaChange};
+    use flotilla_proto::ctrl_v1::{
+        GetSchedulerStatusResponse, GroupRecord, Registry, Replica, ReplicaChange,
+    };
 
     #[test]
     fn node_hosts_group_until_its_replica_is_removed() {
@@ -213,9 +199,9 @@ mod tests {
         group.change =
             Some(ReplicaChange { adding_node: 2, removing: vec![replica_on(3)], ..ReplicaChange::default() });
         let registry = Registry { groups: vec![group], ..Registry::default() };
-        assert_eq!(groups_on_node(&registry, 2), [1]);
-        assert_eq!(groups_on_node(&registry, 3), [1]);
-        assert!(groups_on_node(&registry, 4).is_empty());
+        assert_eq!(registry.groups_on_node(2), [1]);
+        assert_eq!(registry.groups_on_node(3), [1]);
+        assert!(registry.groups_on_node(4).is_empty());
     }
 
     #[test]

@@ -45,6 +45,16 @@ impl Registry {
         (1..=u64::MAX).filter(|gid| self.groups.binary_search_by_key(gid, |group| group.gid).is_err())
     }
 
+    /// Returns the gids of the groups that are not torn down and have a replica on `node`, including one that
+    /// is being removed.
+    pub fn groups_on_node(&self, node: u64) -> Vec<u64> {
+        let is_hosted = |group: &&GroupRecord| {
+            let is_leaving = group.removing_replicas().iter().any(|replica| replica.node == node);
+            group.state() != GroupState::TornDown && (group.has_replica_on(node) || is_leaving)
+        };
+        self.groups.iter().filter(is_hosted).map(|group| group.gid).collect()
+    }
+
     /// Returns the nodes that could host another replica of `group`.
     pub fn candidate_nodes(&self, group: &GroupRecord) -> impl Iterator<Item = &NodeRecord> {
         self.nodes.iter().filter(move |record| !record.drained && !group.has_replica_on(record.node))
