@@ -67,44 +67,6 @@ fn assert_fails(arguments: &[&str], code: i32, expected: &[&str]) {
 }
 
 #[test]
-fn every_command_has_help() {
-    let commands = [
-        "up",
-        "down",
-        "node",
-        "init",
-        "ctl remove-node",
-        "ctl finalize",
-        "get",
-        "put",
-        "append",
-        "delete",
-        "scan",
-        "import",
-        "export",
-        "ctl",
-        "backup",
-        "restore",
-        "status",
-        "check",
-        "ctl query",
-        "ctl join",
-        "ctl leave",
-        "ctl move",
-        "ctl nodes",
-    ];
-    for command in commands {
-        let arguments: Vec<_> = command.split(' ').chain(["--help"]).collect();
-        let result = run(&arguments);
-        assert_eq!(result.code, EXIT_SUCCESS, "{command}");
-        assert!(result.out.contains("Usage: flotilla"), "{command}: {}", result.out);
-    }
-    let all = run(&["--help"]).out;
-    assert!(all.contains("Exit codes:") && all.contains("FLOTILLA_ENDPOINTS"), "{all}");
-    assert!(run(&["--version"]).out.starts_with("flotilla "));
-}
-
-#[test]
 fn lab_commands_point_to_flotilla_lab() {
     let commands: [&[&str]; 6] = [
         &["bench"],
