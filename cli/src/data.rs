@@ -16,6 +16,7 @@ use serde_json::{Map, Value, json};
 
 use crate::GlobalArgs;
 use crate::output::{self, abbreviate, put_bytes};
+use crate::table::format_ranges;
 use crate::{connect, duration, exit};
 
 /// The key argument of a command.
@@ -376,12 +377,8 @@ pub fn missing_shards(scan: &Scan) -> Vec<u32> {
 
 /// Formats [`missing_shards`] as in `1, 4-7`. Returns `None` if there are none.
 pub fn format_missing_shards(scan: &Scan) -> Option<String> {
-    let format_run = |run: &[u32]| match run {
-        [first, .., last] => format!("{first}-{last}"),
-        _ => run[0].to_string(),
-    };
-    let runs: Vec<_> = missing_shards(scan).chunk_by(|a, b| a + 1 == *b).map(format_run).collect();
-    (!runs.is_empty()).then(|| runs.join(", "))
+    let shards = missing_shards(scan);
+    (!shards.is_empty()).then(|| format_ranges(&shards))
 }
 
 /// Fails with exit code 4 if the scan has missing shards.

@@ -4,7 +4,7 @@
 //! environment variable, and it never asks for the access rules, which hold the hashes of tokens.
 
 use std::io::{self, ErrorKind, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
@@ -12,14 +12,12 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use flotilla_admin::FailedCall;
 use flotilla_admin::health::ClusterView;
-use flotilla_proto::identity::with_identity;
 use flotilla_proto::monitor_v1::GetDiagnosticsRequest;
 use futures::{StreamExt, stream};
 use serde_json::json;
 use tempfile::NamedTempFile;
 
 use crate::ctl::show;
-use crate::monitor::MonitorGrpc;
 use crate::{GlobalArgs, exit, monitor, output, probe, status};
 
 /// Arguments of `flotilla doctor`.
@@ -68,7 +66,7 @@ pub async fn run(global: &GlobalArgs, args: DoctorArgs) -> Result<()> {
     let mut view = probe::detailed_view(global).await?;
     // The archive is meant for other people, who must not learn the application's keys.
     view.nodes.iter_mut().flat_map(|node| &mut node.status).for_each(|status| status.busy_keys.clear());
-    let parent = path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let parent = output::dir_of(&path);
     // Only its owner can read the file, and it gets its name only when it is complete.
     let file = NamedTempFile::new_in(parent).with_context(cannot_write)?;
     let mtime = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -130,9 +128,7 @@ async fn add_nodes(
     let environment = global.environment();
     let cluster = view.cluster.parse().ok();
     let calls = view.nodes.iter().map(async |node| {
-        let request = with_identity(GetDiagnosticsRequest {}, cluster);
-        let rpc = async |mut grpc: MonitorGrpc| grpc.get_diagnostics(request).await;
-        (node, monitor::call(global, &environment, node, rpc).await)
+        (node, monitor::call(global, &environment, cluster, node, GetDiagnosticsRequest {}).await)
     });
     let mut responses = std::pin::pin!(stream::iter(calls).buffer_unordered(monitor::CALLS_MAX));
     let mut missing = Vec::new();

@@ -1,7 +1,6 @@
 //! Maps errors to exit codes and prints them to stderr.
 
 use std::error::Error;
-use std::fmt;
 
 use flotilla_admin::FailedCall;
 use flotilla_client::{ClientError, EndpointErrorKind, ErrorKind};
@@ -24,19 +23,12 @@ pub(crate) enum ExitStatus {
 }
 
 /// An error with an explicit exit code.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub(crate) struct ExitError {
     code: ExitStatus,
     message: String,
 }
-
-impl fmt::Display for ExitError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl Error for ExitError {}
 
 /// Returns an error with exit code 1: the command failed or its result is negative.
 pub fn failure(message: impl Into<String>) -> anyhow::Error {

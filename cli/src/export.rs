@@ -87,7 +87,7 @@ pub async fn run(global: &GlobalArgs, args: ExportArgs) -> Result<()> {
 async fn copy_to_file(global: &GlobalArgs, args: &ExportArgs, scan: &mut Scan) -> Result<Totals> {
     let path = &args.file;
     let name = args.file.display().to_string();
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = output::dir_of(path);
     let existing = if args.overwrite { Existing::Replace } else { Existing::Keep };
     let permissions = check_destination(path, existing)?;
     let mut signals = ShutdownSignals::listen()?.with_hangup()?;

@@ -16,8 +16,6 @@
 //! reader never guesses: it refuses a line that can be read in two ways, unless the user names the
 //! [`Format`].
 
-use std::fmt;
-
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use flotilla_dump::escape::{self, BYTE_ORDER_MARK, EscapeError};
@@ -126,102 +124,83 @@ pub fn format_line(text: &mut Vec<u8>, key: &[u8], value: &[u8], expires_at_ms: 
 }
 
 /// The reason why a line is refused.
-#[derive(PartialEq, Eq, Debug)]
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LineError {
     /// The line has no tab.
+    #[error("there is no tab between key and value; add one, or delete the line")]
     NoTab,
     /// The line has no tab, but a comma or a semicolon.
+    #[error(
+        "there is no tab between key and value, and the line looks like CSV; save the file as tab-separated \
+         values"
+    )]
     Csv,
     /// The line has no tab, and starts like JSON.
+    #[error(
+        "there is no tab between key and value, and the line looks like JSON; convert it, for example with \
+         `jq -r '[.key, .value] | @tsv'`, and pass --format escaped"
+    )]
     Json,
     /// The line has a third column that is not an expiry time.
+    #[error(
+        "there is more than one tab, and a third column can only be expires_at_ms=UNIX_TIME_IN_MS; select \
+         two columns with `cut -f 1,2`, or write \\t for a tab and pass --format escaped"
+    )]
     ExtraColumn,
     /// The line starts with the tab.
+    #[error("the key is empty; a key must have at least one byte")]
     EmptyKey,
     /// Only a node may write the key.
+    #[error("{RESERVED_MESSAGE}")]
     ReservedKey,
     /// The file starts with the byte order mark of UTF-16.
+    #[error("the file is UTF-16; convert it with `iconv -f UTF-16 -t UTF-8`")]
     Utf16,
     /// The line has a NUL byte or is not UTF-8.
+    #[error(
+        "the line has a NUL byte or is not UTF-8; decompress the file, convert it with `iconv -t UTF-8 -f \
+         ENCODING`, or write such bytes as \\xNN and pass --format escaped"
+    )]
     NotText,
     /// The line has a carriage return before its end.
+    #[error(
+        "there is a carriage return inside the line; if it ends lines, convert the file with `tr '\\r' \
+         '\\n'`, and otherwise write \\r and pass --format escaped"
+    )]
     CarriageReturn,
     /// The line has a backslash, and the format is [`Format::Auto`].
+    #[error(
+        "the line has a backslash; pass --format escaped if it starts an escape sequence such as \\n, or \
+         --format literal if it is data"
+    )]
     Backslash,
     /// A field is enclosed in double quotes, and the format is [`Format::Auto`].
+    #[error(
+        "a field is enclosed in double quotes; save the file without quoting, or pass --format literal or \
+         --format escaped if the quotes are data"
+    )]
     Quoted,
     /// The first line names the columns, and the format is [`Format::Auto`].
+    #[error(
+        "the line looks like a header row; delete it, or pass --format literal or --format escaped if it is \
+         data"
+    )]
     HeaderRow,
     /// The named field, `"key"` or `"value"`, has an invalid escape sequence.
+    #[error("the {0} has an invalid escape sequence: {1}")]
     Escape(&'static str, EscapeError),
     /// The named field is too long. The numbers are its length and the limit, in bytes.
+    #[error("the {0} has {1} bytes, the limit is {2}")]
     TooLong(&'static str, usize, usize),
     /// The line is too long to hold a valid key and value.
+    #[error("the line exceeds {LINE_BYTES_MAX} bytes, the maximum for an escaped key and value")]
     LineTooLong,
     /// An export ends without its last line.
+    #[error(
+        "the export was cut short, because the line `{TRAILER}` is missing; export again, or delete any \
+         partial last line and add that line to import what there is"
+    )]
     Truncated,
-}
-
-impl fmt::Display for LineError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NoTab => "there is no tab between key and value; add one, or delete the line",
-            Self::Csv => {
-                "there is no tab between key and value, and the line looks like CSV; save the file as \
-                 tab-separated values"
-            }
-            Self::Json => {
-                "there is no tab between key and value, and the line looks like JSON; convert it, for \
-                 example with `jq -r '[.key, .value] | @tsv'`, and pass --format escaped"
-            }
-            Self::ExtraColumn => {
-                "there is more than one tab, and a third column can only be expires_at_ms=UNIX_TIME_IN_MS; \
-                 select two columns with `cut -f 1,2`, or write \\t for a tab and pass --format escaped"
-            }
-            Self::EmptyKey => "the key is empty; a key must have at least one byte",
-            Self::ReservedKey => RESERVED_MESSAGE,
-            Self::Utf16 => "the file is UTF-16; convert it with `iconv -f UTF-16 -t UTF-8`",
-            Self::NotText => {
-                "the line has a NUL byte or is not UTF-8; decompress the file, convert it with `iconv -t \
-                 UTF-8 -f ENCODING`, or write such bytes as \\xNN and pass --format escaped"
-            }
-            Self::CarriageReturn => {
-                "there is a carriage return inside the line; if it ends lines, convert the file with `tr \
-                 '\\r' '\\n'`, and otherwise write \\r and pass --format escaped"
-            }
-            Self::Backslash => {
-                "the line has a backslash; pass --format escaped if it starts an escape sequence such as \
-                 \\n, or --format literal if it is data"
-            }
-            Self::Quoted => {
-                "a field is enclosed in double quotes; save the file without quoting, or pass --format \
-                 literal or --format escaped if the quotes are data"
-            }
-            Self::HeaderRow => {
-                "the line looks like a header row; delete it, or pass --format literal or --format escaped \
-                 if it is data"
-            }
-            Self::Truncated => {
-                return write!(
-                    f,
-                    "the export was cut short, because the line `{TRAILER}` is missing; export again, or \
-                     delete any partial last line and add that line to import what there is"
-                );
-            }
-            Self::Escape(part, error) => {
-                return write!(f, "the {part} has an invalid escape sequence: {error}");
-            }
-            Self::TooLong(part, length, limit) => {
-                return write!(f, "the {part} has {length} bytes, the limit is {limit}");
-            }
-            Self::LineTooLong => {
-                return write!(
-                    f,
-                    "the line exceeds {LINE_BYTES_MAX} bytes, the maximum for an escaped key and value"
-                );
-            }
-        })
-    }
 }
 
 /// Reads lines one by one. It skips empty lines, and drops a UTF-8 byte order mark and the CR of CRLF.

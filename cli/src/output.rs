@@ -12,7 +12,8 @@ use tempfile::{NamedTempFile, PersistError};
 
 /// A failed write to stdout. It has its own type because a broken pipe on stdout only means that the reader
 /// has seen enough, whereas a broken pipe anywhere else is a failure.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("cannot write to standard output: {0}")]
 pub(crate) struct StdoutError(io::Error);
 
 impl StdoutError {
@@ -21,20 +22,6 @@ impl StdoutError {
         self.0.kind() == io::ErrorKind::BrokenPipe
     }
 }
-
-impl From<io::Error> for StdoutError {
-    fn from(error: io::Error) -> Self {
-        Self(error)
-    }
-}
-
-impl fmt::Display for StdoutError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot write to standard output: {}", self.0)
-    }
-}
-
-impl std::error::Error for StdoutError {}
 
 /// What to do with a file that already has the name of a new one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,6 +40,11 @@ impl Existing {
             Self::Replace => file.persist(path),
         }
     }
+}
+
+/// Returns the directory of the file at `path`, which is `.` for a bare name.
+pub(crate) fn dir_of(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Writes `parts` to stdout and flushes it.

@@ -1,4 +1,4 @@
-//! Collects the state of the cluster with the client library's [`Prober`] and the global flags.
+//! Collects the state of the cluster with a [`Prober`] and the global flags.
 
 use std::time::Duration;
 

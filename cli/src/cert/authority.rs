@@ -19,7 +19,7 @@ use time::OffsetDateTime;
 use x509_parser::pem::parse_x509_pem;
 
 use crate::exit;
-use crate::output::Existing;
+use crate::output::{self, Existing};
 
 /// How far in the past the validity of a certificate starts, for hosts whose clocks are behind.
 const BACKDATING: Duration = Duration::from_secs(24 * 3600);
@@ -203,7 +203,7 @@ fn read(path: &Path) -> Result<String> {
 
 /// Writes a file atomically and durably. It never has more permissions than `mode`, whatever the umask is.
 fn write(path: &Path, text: &str, mode: u32, existing: Existing) -> Result<()> {
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = output::dir_of(path);
     let write = || -> std::io::Result<()> {
         let mut file = tempfile::NamedTempFile::new_in(dir)?;
         file.as_file().set_permissions(Permissions::from_mode(mode))?;

@@ -74,7 +74,7 @@ fn problems_in(view: &probe::ClusterView) -> Vec<String> {
 /// Returns the leader of each shard group. If several replicas claim to lead, the latest incarnation and term
 /// wins.
 fn leaders(view: &probe::ClusterView) -> BTreeMap<u64, &ReplicaStatus> {
-    let replicas = view.nodes.iter().flat_map(|node| &node.status).flat_map(|status| &status.replicas);
+    let replicas = view.statuses().flat_map(|status| &status.replicas);
     let mut claims: Vec<_> =
         replicas.filter(|replica| replica.gid != 0 && replica.role == "leader").collect();
     claims.sort_by_key(|replica| (replica.incarnation, replica.term));

@@ -2,7 +2,6 @@
 
 use anyhow::Result;
 use flotilla_node::logging::Filter;
-use flotilla_proto::identity::with_identity;
 use flotilla_proto::monitor_v1::{GetLogFilterRequest, SetLogFilterRequest};
 use flotilla_types::NodeId;
 use futures::{StreamExt, stream};
@@ -45,15 +44,15 @@ pub async fn run(global: &GlobalArgs, args: &LogLevelArgs) -> Result<()> {
         ));
     }
     let view = probe::cluster_view(global).await?;
-    let environment = global.environment();
+    let env = global.environment();
     let selected = view.nodes.iter().filter(|it| args.node.is_none_or(|node| it.node == node.get()));
     let cluster = view.cluster.parse().ok();
     let calls = selected.map(async |node| {
-        let result = monitor::call(global, &environment, node, async |mut grpc| match args.filter.clone() {
-            Some(filter) => grpc.set_log_filter(with_identity(SetLogFilterRequest { filter }, cluster)).await,
-            None => grpc.get_log_filter(with_identity(GetLogFilterRequest {}, cluster)).await,
-        });
-        (node, result.await)
+        let result = match args.filter.clone() {
+            Some(filter) => monitor::call(global, &env, cluster, node, SetLogFilterRequest { filter }).await,
+            None => monitor::call(global, &env, cluster, node, GetLogFilterRequest {}).await,
+        };
+        (node, result)
     });
     let results: Vec<_> = stream::iter(calls).buffered(monitor::CALLS_MAX).collect().await;
     if let Some(node) = args.node.filter(|_| results.is_empty()) {

@@ -38,14 +38,12 @@ pub async fn run(global: &GlobalArgs, client: &Client) -> Result<()> {
     } else if let Some(most) = done.iter().map(|reset| ahead(reset)).max() {
         let subject = subject(&done);
         let most = duration::format(most);
-        output::raw(&[format!("reset the time of {subject}, which was up to {most} ahead\n").as_bytes()])?;
+        output::line(format_args!("reset the time of {subject}, which was up to {most} ahead"))?;
         if done.iter().any(|reset| reset.shard.is_some()) {
-            output::raw(&[
-                b"keys that got their TTL before the clock jump will expire early by that much\n",
-            ])?;
+            output::line("keys that got their TTL before the clock jump will expire early by that much")?;
         }
     } else if failed.is_empty() {
-        output::raw(&[b"nothing to reset: no time is ahead of the clocks\n"])?;
+        output::line("nothing to reset: no time is ahead of the clocks")?;
     }
     let Some(error) = failed.iter().find_map(|reset| reset.result.clone().err()) else { return Ok(()) };
     let context = format!("cannot reset the time of {} (the command is safe to repeat)", subject(&failed));

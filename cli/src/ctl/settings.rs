@@ -1,6 +1,6 @@
 //! `flotilla ctl settings`: changes the cluster settings and shows their effective values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result};
 use flotilla_client::Admin;
@@ -97,8 +97,7 @@ pub async fn run(global: &GlobalArgs, admin: &Admin, changes: Vec<SettingChange>
 
 /// Returns the name of each limit and budget that a node reports, with its value on every node.
 fn budgets(view: &ClusterView) -> impl Iterator<Item = (&str, Effective)> {
-    let statuses = view.nodes.iter().filter_map(|probed| probed.status.as_ref().ok());
-    let names: std::collections::BTreeSet<&String> = statuses.flat_map(|it| it.budgets.keys()).collect();
+    let names: BTreeSet<&String> = view.statuses().flat_map(|status| status.budgets.keys()).collect();
     names.into_iter().map(|name| {
         let reported = |probed: &ProbedNode| probed.status.as_ref().ok()?.budgets.get(name).copied();
         (name.as_str(), Effective::EachNode(view.nodes.iter().map(|it| (it.node, reported(it))).collect()))

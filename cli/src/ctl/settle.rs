@@ -1,12 +1,12 @@
 //! Reports a committed config and, with `--wait`, waits until every group has settled it (finished all its
 //! shard moves up to it).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use flotilla_admin::health::{ActiveMove, assess};
-use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, NewGroup};
+use flotilla_proto::ctrl_v1::{GroupRecord, NewGroup};
 use flotilla_proto::format;
 use serde_json::{Value, json};
 
@@ -67,7 +67,7 @@ pub async fn report_joined(
 ) -> Result<()> {
     if !global.json {
         for NewGroup { gid, nodes } in groups {
-            let nodes = flotilla_proto::format::nodes(nodes.iter().copied());
+            let nodes = format::nodes(nodes.iter().copied());
             output::line(format_args!("created group {gid} on {nodes}"))?;
         }
     }
@@ -134,11 +134,8 @@ fn pending_work(view: &probe::ClusterView, config: u64, leaving: &[u64]) -> Opti
         return Some("waiting for a controller replica that has applied it".to_owned());
     }
     let has_left = |group: &&GroupRecord| leaving.contains(&group.gid) && group.incarnation <= config;
-    let unsettled = |group: &&GroupRecord| {
-        let torn_down = group.state() == GroupState::TornDown;
-        group.gid != 0 && !torn_down && (group.settled < config || has_left(group))
-    };
-    let waiting: Vec<u64> = view.registry.groups.iter().filter(unsettled).map(|group| group.gid).collect();
+    let unsettled = |group: &&GroupRecord| group.gid != 0 && (group.settled < config || has_left(group));
+    let waiting: Vec<u64> = view.active_groups().filter(unsettled).map(|group| group.gid).collect();
     if waiting.is_empty() {
         return None;
     }
@@ -146,10 +143,9 @@ fn pending_work(view: &probe::ClusterView, config: u64, leaving: &[u64]) -> Opti
     let health = assess(view);
     let moves = &health.moves;
     if !moves.is_empty() {
-        let steps: std::collections::BTreeSet<&str> =
-            moves.iter().map(|shard_move| shard_move.step.as_str()).collect();
+        let steps: BTreeSet<&str> = moves.iter().map(|shard_move| shard_move.step.as_str()).collect();
         let steps: Vec<&str> = steps.into_iter().collect();
-        let shards = if moves.len() == 1 { "shard" } else { "shards" };
+        let shards = format::agree(moves, "shard", "shards");
         text += &format!("; {} {shards} moving ({})", moves.len(), steps.join("; "));
     }
     Some(text)
@@ -158,7 +154,7 @@ fn pending_work(view: &probe::ClusterView, config: u64, leaving: &[u64]) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use flotilla_proto::ctrl_v1::ShardConfig;
+    use flotilla_proto::ctrl_v1::{GroupState, ShardConfig};
 
     #[test]
     fn completed_moves_still_count_toward_progress() {

@@ -1,15 +1,14 @@
 //! Formats configs, groups and nodes as JSON and as tables.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{
-    GetSchedulerStatusResponse, GroupRecord, NodeRecord, Registry, ShardConfig, get_scheduler_status_response,
+    GetSchedulerStatusResponse, GroupRecord, GroupState, NodeRecord, Registry, ShardConfig,
+    get_scheduler_status_response,
 };
-use flotilla_proto::format::{change_cause as cause_name, group_state as state_name};
+use flotilla_proto::format::{change_cause as cause_name, group_state as state_name, millis};
 use serde_json::{Value, json};
 
-use crate::duration;
 use crate::table::{self, format_ranges, table};
 
 /// Returns the current nodes of each group that was a member in `config`. A shard owner that is missing from
@@ -103,7 +102,7 @@ pub fn node_liveness(
 
 /// Formats a node's liveness: `alive`, `no heartbeat for 12.0 s`.
 pub fn health_text(liveness: &get_scheduler_status_response::Node) -> String {
-    let silence = format!("no heartbeat for {}", duration::format(Duration::from_millis(liveness.silent_ms)));
+    let silence = format!("no heartbeat for {}", millis(liveness.silent_ms));
     match liveness.health.as_str() {
         "alive" if liveness.stopping => "stopping".to_owned(),
         "alive" => "alive".to_owned(),
@@ -154,9 +153,9 @@ pub fn nodes_json(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -
 
 /// Returns the groups that have a replica on `node` and are not torn down.
 fn hosted_groups(registry: &Registry, node: u64) -> Vec<u64> {
-    let is_hosted = |group: &&GroupRecord| group.replicas.iter().any(|replica| replica.node == node);
-    let is_live = |group: &&GroupRecord| state_name(group.state()) != "torn down";
-    registry.groups.iter().filter(is_hosted).filter(is_live).map(|group| group.gid).collect()
+    let is_hosted =
+        |group: &&GroupRecord| group.state() != GroupState::TornDown && group.has_replica_on(node);
+    registry.groups.iter().filter(is_hosted).map(|group| group.gid).collect()
 }
 
 /// Formats every node in the registry as a table, followed by the scheduler's blockers.

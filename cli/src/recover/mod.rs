@@ -158,7 +158,7 @@ async fn plan(global: &GlobalArgs, operator: &Operator, args: PlanArgs) -> Resul
 }
 
 fn write_plan(path: &Path, plan: &Plan) -> Result<()> {
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = output::dir_of(path);
     let mut file = tempfile::NamedTempFile::new_in(dir)?;
     file.write_all(&[PLAN_HEADER, &plan.to_bytes()].concat())?;
     file.persist(path)?;

@@ -1,7 +1,6 @@
 //! `flotilla status`: shows the state of a cluster and the diagnosis of [`flotilla_admin::health`].
 
 pub mod backups;
-mod disks;
 mod json;
 mod text;
 

@@ -1,7 +1,6 @@
 //! The text output of `flotilla status`: tables of nodes, groups and moves, followed by the health verdict.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use flotilla_admin::health::{
     ActiveMove, ClusterView, GroupHealth, Health, ProbedNode, Problem, ProblemKind,
@@ -9,12 +8,11 @@ use flotilla_admin::health::{
 use flotilla_env::duration::format_time;
 use flotilla_proto::ctrl_v1::{GetSchedulerStatusResponse, GroupState};
 use flotilla_proto::format;
-use flotilla_proto::kv_v1::MoveProgress;
+use flotilla_proto::kv_v1::{DiskStatus, MoveProgress, ScrubStatus};
 
 use super::backups;
 use crate::ctl::replicas::pending_group_change;
 use crate::ctl::show;
-use crate::duration;
 use crate::table::{self, format_bytes, format_ranges, table};
 
 /// The number of finished moves to show. `--json` shows all that the nodes remember.
@@ -69,13 +67,13 @@ fn node_table(view: &ClusterView) -> String {
         let id = if *node == 0 { "?".to_owned() } else { node.to_string() };
         match status {
             Ok(status) => {
-                let uptime = duration::format(Duration::from_millis(status.uptime_ms));
+                let uptime = format::millis(status.uptime_ms);
                 let cpu = status.cpu_percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent}%"));
                 let memory = format_bytes(status.memory_bytes);
                 let disk = format_bytes(status.storage_bytes);
                 let state = node_state(view, *node, Contact::Reachable);
                 let version = status.version.clone();
-                let [free, scrubbed] = super::disks::cells(status.disk_status.as_ref());
+                let [free, scrubbed] = disk_cells(status.disk_status.as_ref());
                 let address = address.clone();
                 nodes.add_row([id, address, state, uptime, cpu, memory, disk, free, scrubbed, version]);
             }
@@ -85,6 +83,16 @@ fn node_table(view: &ClusterView) -> String {
         }
     }
     table::render(&nodes)
+}
+
+/// Formats the cells `free` and `scrubbed` of a node's row.
+fn disk_cells(disk: Option<&DiskStatus>) -> [String; 2] {
+    let free = disk.filter(|disk| disk.total_bytes > 0).map(|disk| format_bytes(disk.free_bytes));
+    let scrubbed = disk.and_then(|disk| match disk.scrub.as_ref()? {
+        ScrubStatus { running_bytes: Some(bytes), .. } => Some(format!("{} so far", format_bytes(*bytes))),
+        scrub => Some(format!("{} ago", format::millis(scrub.finished_ago_ms?))),
+    });
+    [free, scrubbed].map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
 }
 
 /// Lists the nodes of each zone, if any node has one: `zones: a (nodes 1, 3), b (node 2)`.
@@ -119,8 +127,7 @@ fn node_state(view: &ClusterView, node: u64, contact: Contact) -> String {
     if !view.registry.node(node).is_some_and(|record| record.drained) {
         return state;
     }
-    let mut replicas = view.active_groups().flat_map(|it| it.replicas.iter().chain(it.removing_replicas()));
-    format!("{state}, {}", if replicas.any(|it| it.node == node) { "draining" } else { "drained" })
+    format!("{state}, {}", if view.registry.groups_on_node(node).is_empty() { "drained" } else { "draining" })
 }
 
 /// Formats one line for each group with a replica change in progress.
@@ -220,7 +227,7 @@ fn finished_moves_table(history: &[(u64, &MoveProgress)]) -> String {
             gid.to_string(),
             shard_move.step.clone(),
             format_bytes(shard_move.bytes),
-            duration::format(Duration::from_millis(shard_move.elapsed_ms)),
+            format::millis(shard_move.elapsed_ms),
             format!("{}/s", format_bytes(shard_move.bytes_per_second)),
             format!("{} ms", shard_move.pause_ms),
             shard_move.retries.to_string(),
@@ -240,7 +247,7 @@ fn active_moves_table(moving: &[ActiveMove]) -> String {
             retries => format!("{retries} retries: {}", shard_move.last_error),
         };
         if shard_move.throttled_ms > 0 {
-            let throttled = duration::format(Duration::from_millis(shard_move.throttled_ms));
+            let throttled = format::millis(shard_move.throttled_ms);
             problem = format!("{problem} writes throttled for {throttled} in total").trim_start().to_owned();
         }
         rows.add_row([

@@ -147,10 +147,8 @@ async fn advance(dir: &mut ClusterDir, view: &ClusterView, global: &GlobalArgs) 
         return Ok(Readiness::Waiting(format!("initialising the cluster: {detail}")));
     }
     if view.config.is_none() || view.leader(0).is_none() {
-        let statuses = view.nodes.iter().filter_map(|probed| probed.status.as_ref().ok());
-        if dir.record.stage != CreationStage::New
-            && statuses.filter(|status| status.bootstrap == 0).count() == endpoints.len()
-        {
+        let empty_nodes = view.statuses().filter(|status| status.bootstrap == 0).count();
+        if dir.record.stage != CreationStage::New && empty_nodes == endpoints.len() {
             return Err(exit::failure(format!(
                 "every data directory in {} is empty, so the cluster's data is gone; to create a new \
                  cluster, run `flotilla down` and use another --dir",
