@@ -25,11 +25,11 @@ async fn admin_retries_reach_leader_with_one_request_id() {
     let follower = cluster.start_node(1).await;
     let leader = cluster.start_node(2).await;
     let address = leader.address.clone();
-    follower.on_admin(move |_, _| {
+    follower.on_admin(move |_| {
         let leader = LeaderHint { node: 2, address: address.clone(), ..LeaderHint::default() };
         Ok(AdminResponse { leader: Some(leader), response: None })
     });
-    leader.on_admin(|nth, _| if nth < 2 { Err(Status::unavailable("connection lost")) } else { Ok(done(3)) });
+    leader.on_admin(|nth| if nth < 2 { Err(Status::unavailable("connection lost")) } else { Ok(done(3)) });
     let client = connect(&[&follower]).await;
     let joined = client.admin().join(vec![NewGroup { gid: 1, nodes: vec![1, 2] }]).await.unwrap();
     assert_eq!(joined.config, 3);
@@ -43,7 +43,7 @@ async fn admin_retries_reach_leader_with_one_request_id() {
 #[tokio::test]
 async fn admin_refusal_carries_code_and_message() {
     let (_cluster, node) = FakeCluster::single().await;
-    node.on_admin(|_, _| Ok(refused(Code::NotFound, "shard 99 does not exist: there are 0 to 7")));
+    node.on_admin(|_| Ok(refused(Code::NotFound, "shard 99 does not exist: there are 0 to 7")));
     let client = connect(&[&node]).await;
     let error = client.admin().move_shard(ShardId(99), GroupId(1)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Admin(Code::NotFound));
@@ -53,7 +53,7 @@ async fn admin_refusal_carries_code_and_message() {
 #[tokio::test]
 async fn lost_admin_request_is_indeterminate() {
     let (_cluster, node) = FakeCluster::single().await;
-    node.on_admin(|_, _| Err(Status::unavailable("connection lost")));
+    node.on_admin(|_| Err(Status::unavailable("connection lost")));
     let admin = connect(&[&node]).await.with_timeout(Duration::from_millis(200)).admin();
     assert!(admin.leave([GroupId(1)]).await.unwrap_err().is_indeterminate());
 }
@@ -61,11 +61,11 @@ async fn lost_admin_request_is_indeterminate() {
 #[tokio::test]
 async fn request_rejected_by_node_is_a_definite_failure() {
     let (_cluster, node) = FakeCluster::single().await;
-    node.on_admin(|_, _| Err(Status::resource_exhausted("too many pending requests")));
+    node.on_admin(|_| Err(Status::resource_exhausted("too many pending requests")));
     let admin = connect(&[&node]).await.with_timeout(Duration::from_secs(1)).admin();
     let busy = admin.leave([GroupId(1)]).await.unwrap_err();
     assert!(!busy.is_indeterminate() && busy.is_retryable(), "{busy}");
-    node.on_admin(|_, _| Err(Status::invalid_argument("the request has no body")));
+    node.on_admin(|_| Err(Status::invalid_argument("the request has no body")));
     let malformed = admin.leave([GroupId(1)]).await.unwrap_err();
     assert_eq!(malformed.kind(), ErrorKind::Admin(Code::Invalid));
 }
@@ -73,13 +73,13 @@ async fn request_rejected_by_node_is_a_definite_failure() {
 #[tokio::test]
 async fn admin_request_waits_for_a_controller_leader() {
     let (_cluster, node) = FakeCluster::single().await;
-    node.on_admin(|nth, _| {
+    node.on_admin(|nth| {
         let unknown = AdminResponse { leader: Some(LeaderHint::default()), response: None };
         Ok(if nth < 5 { unknown } else { done(2) })
     });
     let client = connect(&[&node]).await;
     client.admin().leave([GroupId(1)]).await.unwrap();
-    node.on_admin(|_, _| Ok(AdminResponse { leader: Some(LeaderHint::default()), response: None }));
+    node.on_admin(|_| Ok(AdminResponse { leader: Some(LeaderHint::default()), response: None }));
     let admin = client.with_timeout(Duration::from_secs(1)).admin();
     let error = admin.leave([GroupId(1)]).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
@@ -89,7 +89,7 @@ async fn admin_request_waits_for_a_controller_leader() {
 #[tokio::test]
 async fn slow_call_outlasts_the_attempt_timeout_on_a_working_leader() {
     let (_cluster, node) = FakeCluster::single().await;
-    node.on_admin(|_, _| Ok(done(2)));
+    node.on_admin(|_| Ok(done(2)));
     let call = LeaderCall::write_with("a slow call", |node, _| {
         Box::pin(async {
             let response = node.call(LeaveRequest::default()).await;
@@ -108,7 +108,7 @@ async fn slow_call_leaves_a_silent_leader_once_it_is_replaced() {
     let (_cluster, first, second) = FakeCluster::pair().await;
     // Whichever node gets the first attempt, the other says that it leads the controller.
     for node in [&first, &second] {
-        node.on_admin(|_, _| Ok(done(2)));
+        node.on_admin(|_| Ok(done(2)));
         node.state.led_gids.lock().push(0);
     }
     let is_first_attempt = AtomicBool::new(true);
@@ -125,21 +125,21 @@ async fn slow_call_leaves_a_silent_leader_once_it_is_replaced() {
 #[tokio::test]
 async fn lock_waits_until_released_or_timeout() {
     let (_cluster, node) = FakeCluster::single().await;
-    node.on_admin(|nth, _| Ok(if nth < 3 { refused(Code::Refused, "held by b") } else { done(1) }));
+    node.on_admin(|nth| Ok(if nth < 3 { refused(Code::Refused, "held by b") } else { done(1) }));
     let admin = connect(&[&node]).await.admin();
     let second = Duration::from_secs(1);
     assert_eq!(admin.lock_migrations("a", second, second).await.unwrap().token, 4);
-    node.on_admin(|_, _| Ok(refused(Code::Refused, "held by b")));
+    node.on_admin(|_| Ok(refused(Code::Refused, "held by b")));
     let error = admin.lock_migrations("a", second, Duration::from_millis(100)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Admin(Code::Refused));
-    node.on_admin(|_, _| Ok(done(1)));
+    node.on_admin(|_| Ok(done(1)));
     admin.unlock_migrations(4).await.unwrap();
 }
 
 #[tokio::test]
 async fn lock_keeps_waiting_after_lost_attempt() {
     let (_cluster, node) = FakeCluster::single().await;
-    node.on_admin(|nth, _| match nth {
+    node.on_admin(|nth| match nth {
         0 => Err(Status::unavailable("connection lost")),
         1 => Ok(refused(Code::Refused, "held by b")),
         _ => Ok(done(1)),
@@ -151,7 +151,7 @@ async fn lock_keeps_waiting_after_lost_attempt() {
 #[tokio::test]
 async fn lock_retry_is_marked_as_possible_duplicate() {
     let (_cluster, node) = FakeCluster::single().await;
-    node.on_admin(|nth, _| if nth == 0 { Err(Status::unavailable("connection lost")) } else { Ok(done(1)) });
+    node.on_admin(|nth| if nth == 0 { Err(Status::unavailable("connection lost")) } else { Ok(done(1)) });
     let admin = connect(&[&node]).await.admin();
     for _ in 0..2 {
         admin.lock_migrations("a", Duration::from_secs(1), Duration::ZERO).await.unwrap();
@@ -193,7 +193,7 @@ async fn missing_or_unknown_admin_code_is_indeterminate() {
     let admin = connect(&[&node]).await.with_timeout(Duration::from_millis(300)).admin();
     for code in [None, Some(0), Some(999)] {
         let response = code.map(|code| Response { code, ..Response::ok() });
-        node.on_admin(move |_, _| Ok(AdminResponse { leader: None, response: response.clone() }));
+        node.on_admin(move |_| Ok(AdminResponse { leader: None, response: response.clone() }));
         let error = admin.leave([GroupId(1)]).await.unwrap_err();
         assert!(error.is_indeterminate(), "{code:?}: {error}");
         let error = admin.lock_migrations("me", Duration::from_secs(1), Duration::ZERO).await.unwrap_err();

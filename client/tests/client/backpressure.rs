@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use crate::fake::{Behavior, FakeCluster, SHARDS, connect, ok, options, try_connect};
 use flotilla_client::ErrorKind;
-use flotilla_proto::ctrl_v1::ShardConfig;
 use flotilla_types::shard_of_key;
 use futures::future::join_all;
 
@@ -42,8 +41,7 @@ async fn timeout_waiting_for_lane_is_a_definite_failure() {
 async fn unresponsive_group_does_not_block_other_groups() {
     let (cluster, dead, alive) = FakeCluster::pair().await;
     let owner = |shard: u32| u64::from(1 + shard % 2);
-    let shards = (0..SHARDS).map(owner).collect();
-    cluster.topology.send_modify(|(config, _)| *config = ShardConfig { num: 1, shards, cluster_version: 1 });
+    cluster.assign_shards(owner);
     let key = |gid| {
         let mut keys = (0..).map(|n| format!("k{n}"));
         keys.find(|key| owner(shard_of_key(key.as_bytes(), SHARDS).get()) == gid).unwrap()

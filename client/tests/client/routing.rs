@@ -12,11 +12,7 @@ use flotilla_proto::kv_v1::{Code, Hint};
 
 #[tokio::test]
 async fn leader_hint_is_followed_and_cached() {
-    let cluster = FakeCluster::new();
-    let follower = cluster.start_node(1).await;
-    let leader = cluster.start_node(2).await;
-    cluster.add_group(1, &[&follower, &leader]);
-    cluster.assign_all_shards(1);
+    let (_cluster, follower, leader) = FakeCluster::replicated().await;
     let hint = leader.hint(1);
     follower.on_command(move |_, _| Behavior::Reply(hinted(Code::WrongLeader, 1, hint.clone())));
     let client = connect(&[&follower, &leader]).await;
@@ -118,11 +114,7 @@ async fn call_waits_for_first_join() {
 
 /// Returns the leader and the follower of a two-node group, and a client that has cached the leader.
 async fn group_with_known_leader() -> (FakeNode, FakeNode, Client) {
-    let cluster = FakeCluster::new();
-    let old = cluster.start_node(1).await;
-    let new = cluster.start_node(2).await;
-    cluster.add_group(1, &[&old, &new]);
-    cluster.assign_all_shards(1);
+    let (_cluster, old, new) = FakeCluster::replicated().await;
     let hint = old.hint(1);
     new.on_command(move |_, _| Behavior::Reply(hinted(Code::WrongLeader, 1, hint.clone())));
     let client = connect(&[&old, &new]).await;
@@ -146,17 +138,8 @@ async fn fails_over_from_dead_leader() {
 
 #[tokio::test]
 async fn fails_over_from_hung_leader() {
-    let cluster = FakeCluster::new();
-    let old = cluster.start_node(1).await;
-    let new = cluster.start_node(2).await;
-    cluster.add_group(1, &[&old, &new]);
-    cluster.assign_all_shards(1);
-    for node in [&old, &new] {
-        let id = node.id;
-        node.on_command(
-            move |_, command| if id == 1 { Behavior::Hang } else { Behavior::Reply(ok(command)) },
-        );
-    }
+    let (_cluster, old, new) = FakeCluster::replicated().await;
+    old.on_command(|_, _| Behavior::Hang);
     let client = connect(&[&old, &new]).await;
     for _ in 0..3 {
         client.put("k", "v").await.unwrap();
@@ -264,11 +247,7 @@ async fn overloaded_reply_delays_retry() {
 
 #[tokio::test]
 async fn stale_reads_use_any_replica() {
-    let cluster = FakeCluster::new();
-    let one = cluster.start_node(1).await;
-    let two = cluster.start_node(2).await;
-    cluster.add_group(1, &[&one, &two]);
-    cluster.assign_all_shards(1);
+    let (_cluster, one, two) = FakeCluster::replicated().await;
     let client = try_connect(options(&[&one])).await.unwrap();
     for _ in 0..60 {
         client.get_stale("k").await.unwrap();

@@ -87,10 +87,7 @@ async fn keys_only_omits_values() {
 async fn two_groups() -> (std::sync::Arc<FakeCluster>, FakeNode, Client) {
     let (cluster, node) = FakeCluster::single().await;
     cluster.add_group(2, &[&node]);
-    cluster.topology.send_modify(|(config, _)| {
-        config.num += 1;
-        config.shards = (0..SHARDS).map(|shard| u64::from(1 + shard % 2)).collect();
-    });
+    cluster.assign_shards(|shard| u64::from(1 + shard % 2));
     let client = connect(&[&node]).await;
     (cluster, node, client)
 }

@@ -299,11 +299,7 @@ async fn moved_shard_joins_the_waiting_poll_of_its_new_group() {
 
 #[tokio::test]
 async fn watch_follows_the_leader_through_redirects_errors_and_silence() {
-    let cluster = FakeCluster::new();
-    let one = cluster.start_node(1).await;
-    let two = cluster.start_node(2).await;
-    cluster.add_group(1, &[&one, &two]);
-    cluster.assign_all_shards(1);
+    let (cluster, one, two) = FakeCluster::replicated().await;
     let redirect = |to: &FakeNode| {
         let refusal = hinted(Code::WrongLeader, 1, to.hint(1));
         move |_| PollBehavior::refuse(refusal.clone())

@@ -188,11 +188,8 @@ async fn write_waits_for_a_short_freeze_until_its_deadline() {
 
 #[tokio::test]
 async fn unsent_write_is_a_definite_failure() {
-    let cluster = FakeCluster::new();
-    let node = cluster.start_node(1).await;
+    let (cluster, node) = FakeCluster::single().await;
     cluster.register_node(2, &closed_port().await);
-    cluster.add_group(1, &[&node]);
-    cluster.assign_all_shards(1);
     cluster.topology.send_modify(|(_, registry)| {
         registry.groups[0].replicas[0].node = 2;
         registry.revision += 1;

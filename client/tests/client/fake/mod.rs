@@ -5,6 +5,7 @@ mod feed;
 mod kv;
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,16 +14,17 @@ use flotilla_client::{Client, ClientError, ClientOptions};
 use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::{
     AdminResponse, GroupRecord, NodeRecord, Registry, Replica, Response, ShardConfig,
-    shard_ctrler_service_server::ShardCtrlerServiceServer,
 };
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
 use flotilla_proto::kv_v1::{ChangesRequest, Code, CommandRequest, Hint, Reply, ScanRequest};
 use flotilla_server::{Port, grpc_server};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{Bytes, ClusterId};
+use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
+use tonic::body::Body;
 use tonic::service::Routes;
 
 pub use self::feed::PollBehavior;
@@ -49,8 +51,8 @@ pub enum Behavior {
 
 /// Chooses the reaction to an operation, given its zero-based index among those the node has received.
 pub type Handler = Box<dyn Fn(usize, &CommandRequest) -> Behavior + Send + Sync>;
-/// Produces the response to an admin request, given its zero-based index and its request id.
-pub type AdminHandler = Box<dyn Fn(usize, u64) -> Result<AdminResponse, Status> + Send + Sync>;
+/// Produces the response to an admin request, given its zero-based index.
+pub type AdminHandler = Box<dyn Fn(usize) -> Result<AdminResponse, Status> + Send + Sync>;
 /// Runs between reading a page of a scan and responding with it.
 pub type ScanHook = Box<dyn Fn(&FakeCluster) + Send + Sync>;
 
@@ -77,7 +79,7 @@ pub struct FakeNode {
     pub state: Arc<FakeNodeState>,
 }
 
-/// The gRPC services of a fake node.
+/// The key-value service of a fake node.
 pub struct FakeService(pub Arc<FakeNodeState>);
 
 /// A fake node's configured behavior and its record of requests.
@@ -183,7 +185,7 @@ impl FakeCluster {
         let state = Arc::new(FakeNodeState {
             cluster: self.clone(),
             handler: Mutex::new(Box::new(|_, command| Behavior::Reply(ok(command)))),
-            admin: Mutex::new(Box::new(|_, _| {
+            admin: Mutex::new(Box::new(|_| {
                 Ok(AdminResponse { leader: None, response: Some(Response::ok()) })
             })),
             received: Mutex::default(),
@@ -216,7 +218,11 @@ impl FakeCluster {
         let kv = ShardKvServiceServer::new(FakeService(state.clone()))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let routes = Routes::new(kv).add_service(ShardCtrlerServiceServer::new(FakeService(state.clone())));
+        let node = state.clone();
+        let controller = tower::service_fn(move |call: http::Request<_>| {
+            controller::serve(node.clone(), call.map(Body::new)).map(Ok::<_, Infallible>)
+        });
+        let routes = Routes::from(Routes::new(kv).into_axum_router().fallback_service(controller));
         let stop = env.spawner.token().clone();
         env.spawner.spawn(async move { listener.serve(routes, stop).await.unwrap() });
         self.register_node(id, &address);
@@ -230,6 +236,16 @@ impl FakeCluster {
         cluster.add_group(1, &[&node]);
         cluster.assign_all_shards(1);
         (cluster, node)
+    }
+
+    /// Starts a cluster with two nodes and one group, which is on both and owns all shards.
+    pub async fn replicated() -> (Arc<Self>, FakeNode, FakeNode) {
+        let cluster = Self::new();
+        let one = cluster.start_node(1).await;
+        let two = cluster.start_node(2).await;
+        cluster.add_group(1, &[&one, &two]);
+        cluster.assign_all_shards(1);
+        (cluster, one, two)
     }
 
     /// Starts a cluster in which node 1 hosts group 1 and node 2 hosts group 2. No shards are assigned.
@@ -248,10 +264,7 @@ impl FakeNode {
         *self.state.handler.lock() = Box::new(handler);
     }
 
-    pub fn on_admin(
-        &self,
-        handler: impl Fn(usize, u64) -> Result<AdminResponse, Status> + Send + Sync + 'static,
-    ) {
+    pub fn on_admin(&self, handler: impl Fn(usize) -> Result<AdminResponse, Status> + Send + Sync + 'static) {
         *self.state.admin.lock() = Box::new(handler);
     }
 
