@@ -139,21 +139,8 @@ impl Client {
             let context =
                 ClientContext::discover(env, options.relay, endpoints, options.cluster, timeout.duration())
                     .await?;
-            let inner = ClientInner {
-                context,
-                id: env.random.next_u64(),
-                lanes: Arc::default(),
-                limits: Limits::new(options.lanes, options.max_in_flight),
-                clock: SessionClock::new(&*env.clock),
-            };
-            let client = Self {
-                inner: Arc::new(inner),
-                timeout,
-                idempotency_key: None,
-                holder: None,
-                account: UNMETERED,
-                binding: if options.follow_cutover { Binding::Latest } else { Binding::Endpoints },
-            };
+            let binding = if options.follow_cutover { Binding::Latest } else { Binding::Endpoints };
+            let client = Self::new(context, &options, env, binding);
             let context = client.context().clone();
             controller::refresh_topology(&context, Consistency::Stale, deadline).await?;
             let spawner = context.env.spawner.clone();
@@ -175,21 +162,8 @@ impl Client {
     /// timeout, the limits and the cluster id of `options`, and calls through `env`'s network as it is.
     #[doc(hidden)]
     pub fn embedded(options: &ClientOptions, env: &Environment) -> Self {
-        let inner = ClientInner {
-            context: ClientContext::new(env.child(), Vec::new(), options.cluster).with_unary_scans(),
-            id: env.random.next_u64(),
-            lanes: Arc::default(),
-            limits: Limits::new(options.lanes, options.max_in_flight),
-            clock: SessionClock::new(&*env.clock),
-        };
-        Self {
-            inner: Arc::new(inner),
-            timeout: Timeout::of(options),
-            idempotency_key: None,
-            holder: None,
-            account: UNMETERED,
-            binding: Binding::Endpoints,
-        }
+        let context = ClientContext::new(env.child(), Vec::new(), options.cluster).with_unary_scans();
+        Self::new(context, options, env, Binding::Endpoints)
     }
 
     /// Updates the cached config and registry of a [`Client::embedded`], if those in `view` are newer.
@@ -613,6 +587,24 @@ impl std::fmt::Debug for Client {
 
 // Internal helpers.
 impl Client {
+    fn new(context: ClientContext, options: &ClientOptions, env: &Environment, binding: Binding) -> Self {
+        let inner = ClientInner {
+            context,
+            id: env.random.next_u64(),
+            lanes: Arc::default(),
+            limits: Limits::new(options.lanes, options.max_in_flight),
+            clock: SessionClock::new(&*env.clock),
+        };
+        Self {
+            inner: Arc::new(inner),
+            timeout: Timeout::of(options),
+            idempotency_key: None,
+            holder: None,
+            account: UNMETERED,
+            binding,
+        }
+    }
+
     pub(crate) fn context(&self) -> &ClientContext {
         let cutovers_max = match self.binding {
             Binding::Endpoints => 0,

@@ -149,12 +149,7 @@ impl EndpointError {
 }
 
 fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
-    let mut next = status.source();
-    std::iter::from_fn(move || {
-        let cause = next?;
-        next = cause.source();
-        Some(cause)
-    })
+    std::iter::successors(status.source(), |&cause| cause.source())
 }
 
 /// Returns whether `status` is a failure to connect, in which case the request was not sent.

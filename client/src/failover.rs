@@ -10,7 +10,6 @@
 //! follower is abandoned in the same way, since other replicas can serve it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -42,7 +42,12 @@ impl RetryableRequest for CommandCall<'_> {
     type Response = Reply;
 
     fn describe(&self) -> String {
-        describe(&self.op)
+        let name = match &self.op.kind {
+            Some(Kind::Txn(_)) => "the transaction with primary key",
+            Some(kind) => kind.name(),
+            None => "an operation",
+        };
+        format!("{name} \"{}\"", display_key(primary_key(&self.op).unwrap_or_default()))
     }
 
     fn extra_time(&self) -> Duration {
@@ -125,16 +130,6 @@ impl CommandCall<'_> {
             _ => {}
         }
     }
-}
-
-/// Describes `op` for error messages, for example `put "key"`.
-pub(crate) fn describe(op: &Op) -> String {
-    let name = match &op.kind {
-        Some(Kind::Txn(_)) => "the transaction with primary key",
-        Some(kind) => kind.name(),
-        None => "an operation",
-    };
-    format!("{name} \"{}\"", display_key(primary_key(op).unwrap_or_default()))
 }
 
 /// Escapes and truncates `key` for display.

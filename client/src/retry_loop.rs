@@ -1,6 +1,5 @@
 //! The retry loop: sends a request to one node after another until it succeeds, is refused or times out.
 
-use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,7 +6,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
-use std::future::Future;
 use std::time::Duration;
 
 use flotilla_client::rpc::{RpcClient, RpcFuture};
@@ -513,13 +512,8 @@ fn describe_status(status: &Status) -> String {
     if status.code() == Code::Unimplemented {
         return "the server speaks gRPC but is not a Flotilla node".to_owned();
     }
-    let mut root_cause = None;
-    let mut cause = status.source();
-    while let Some(error) = cause {
-        root_cause = Some(error.to_string());
-        cause = error.source();
-    }
-    let text = root_cause.unwrap_or_else(|| status.message().to_owned());
+    let root_cause = std::iter::successors(status.source(), |&cause| cause.source()).last();
+    let text = root_cause.map_or_else(|| status.message().to_owned(), ToString::to_string);
     match status.code() {
         Code::Unavailable | Code::DeadlineExceeded | Code::FailedPrecondition => text,
         _ if is_denial(status) => text,

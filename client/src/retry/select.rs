@@ -202,15 +202,8 @@ impl RetryState<'_> {
     pub(super) fn is_permanent_failure(&self) -> bool {
         let rounds_min = if self.options.route == Route::Controller { 1 } else { 5 };
         let is_permanent = |kind| {
-            use EndpointErrorKind::{Incompatible, NotFlotilla, WrongCluster};
-            matches!(
-                kind,
-                WrongCluster
-                    | Incompatible
-                    | NotFlotilla
-                    | EndpointErrorKind::PeerPort
-                    | EndpointErrorKind::Tls
-            )
+            use EndpointErrorKind::{Incompatible, NotFlotilla, PeerPort, Tls, WrongCluster};
+            matches!(kind, WrongCluster | Incompatible | NotFlotilla | PeerPort | Tls)
         };
         self.rounds >= rounds_min
             && !self.attempts.is_empty()
