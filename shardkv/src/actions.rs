@@ -138,8 +138,8 @@ impl ShardKv {
         }
         if self.is_recovering() {
             // Moves wait for the recovery, but keys still expire in the shards that are served.
-            let is_served = |shard: &&ShardId| !self.group.lost_quorum && self.state(**shard).is_serving();
-            return self.expiring.iter().filter(is_served).map(|&shard| Action::Expire { shard }).collect();
+            let served = self.expiring.iter().filter(|shard| self.serves(**shard));
+            return served.map(|&shard| Action::Expire { shard }).collect();
         }
         let pulls = self.moving.iter().filter_map(|shard| self.pull_action(*shard));
         let deletes = self

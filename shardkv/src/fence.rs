@@ -13,7 +13,7 @@ use flotilla_types::{IndexedWriteBatch, ShardId};
 use crate::api::freeze::SetFence;
 use crate::api::{Code, Reply};
 use crate::state::GroupRow;
-use crate::state_machine::{ShardKv, ok_reply};
+use crate::state_machine::ShardKv;
 
 impl ShardKv {
     /// Returns whether a cutover to another cluster has fenced the group.
@@ -60,6 +60,6 @@ impl ShardKv {
         if was_frozen {
             self.resume_after_fence(rows, now_ms);
         }
-        ok_reply()
+        Reply::ok()
     }
 }

@@ -29,7 +29,7 @@ use crate::api::{Code, Reply};
 use crate::fingerprint::fingerprint;
 use crate::rows::RowKey;
 use crate::state::{FreezeRow, GroupRow};
-use crate::state_machine::{ShardKv, ok_reply};
+use crate::state_machine::ShardKv;
 use crate::txn::StagedShards;
 use crate::validate::{ValidatedWrite, validate_write};
 use crate::write::refuse_if_entry_is_full;
@@ -202,7 +202,7 @@ impl ShardKv {
             let is_same = (existing.migration, existing.config) == (freeze.migration, freeze.config);
             let conflict =
                 || format!("freeze {} already belongs to migration {}", freeze.freeze, existing.migration);
-            return if is_same { ok_reply() } else { Reply::refused(Code::Invalid, conflict()) };
+            return if is_same { Reply::ok() } else { Reply::refused(Code::Invalid, conflict()) };
         }
         if let Some(refusal) = self.freeze_refusal(&freeze) {
             return refusal;
@@ -219,7 +219,7 @@ impl ShardKv {
             self.stop_time(rows, freeze.now_ms);
         }
         self.store_freeze(rows, freeze.freeze, Some(row));
-        ok_reply()
+        Reply::ok()
     }
 
     fn freeze_refusal(&self, freeze: &Freeze) -> Option<Reply> {
@@ -279,7 +279,7 @@ impl ShardKv {
             self.store_freeze(rows, thaw.freeze, None);
             self.resume_after_thaw(rows, row.at_ms, thaw.now_ms)?;
         }
-        Ok(ok_reply())
+        Ok(Reply::ok())
     }
 
     pub(crate) fn renew_freeze(&mut self, rows: &mut IndexedWriteBatch<'_>, renew: RenewFreeze) -> Reply {
@@ -288,7 +288,7 @@ impl ShardKv {
             return Reply::refused(Code::OutDated, message);
         };
         self.store_freeze(rows, renew.freeze, Some(FreezeRow { renewals: row.renewals + 1, ..row }));
-        ok_reply()
+        Reply::ok()
     }
 
     pub(crate) fn expire_freeze(
@@ -300,7 +300,7 @@ impl ShardKv {
             Some(row) if row.renewals == expiry.renewals => {
                 self.thaw(rows, Thaw { freeze: expiry.freeze, now_ms: expiry.now_ms })
             }
-            _ => Ok(ok_reply()),
+            _ => Ok(Reply::ok()),
         }
     }
 

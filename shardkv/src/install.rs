@@ -17,7 +17,7 @@ use crate::rows::{IdempotencyId, RowKey};
 use crate::session::decode_session;
 use crate::sideload::NewRow;
 use crate::state::{Phase, Pulling, Serving};
-use crate::state_machine::{ShardKv, ok_reply};
+use crate::state_machine::ShardKv;
 use crate::transfer::row_size;
 use crate::txn::check_moved_txns;
 use crate::validate::check_key;
@@ -47,7 +47,7 @@ impl ShardKv {
         let shard = ShardId(chunk.shard);
         let config = ConfigNum(chunk.config);
         let Some(pulling) = self.pulling_at(shard, config, chunk.cursor.as_ref()) else {
-            return Ok(ok_reply());
+            return Ok(Reply::ok());
         };
         let checked_rows = match validate_chunk(&chunk, self.options.shards) {
             Ok(checked_rows) => checked_rows,
@@ -89,13 +89,13 @@ impl ShardKv {
                 ..pulling
             }));
             self.store_shard(rows, shard, state);
-            return Ok(ok_reply());
+            return Ok(Reply::ok());
         };
         start_serving(&mut state, *last);
         self.store_shard(rows, shard, state);
         self.add_pending_source_gc(rows, config, shard, from);
         self.resume_reconfiguration(rows, shard, config);
-        Ok(ok_reply())
+        Ok(Reply::ok())
     }
 
     // Returns the state of the move if the shard is being pulled at exactly this config and cursor.

@@ -12,7 +12,7 @@ use crate::api::command::{MoveId, Seal, SettledReported};
 use crate::api::{Code, Reply, TransferPhase};
 use crate::rows::RowKey;
 use crate::state::{BePulling, GroupRow, Phase};
-use crate::state_machine::{ShardKv, ok_reply};
+use crate::state_machine::ShardKv;
 
 /// The source group's progress relative to one move of a shard.
 pub(crate) enum SourcePosition {
@@ -49,7 +49,7 @@ impl ShardKv {
                     format!("the move at config {} has already ended", seal.config),
                 );
             }
-            SourcePosition::InProgress(moving) if moving.sealed => return ok_reply(),
+            SourcePosition::InProgress(moving) if moving.sealed => return Reply::ok(),
             SourcePosition::InProgress(moving) => moving,
         };
         if seal.cursor.is_none_or(|cursor| cursor.phase() != TransferPhase::Delta) {
@@ -69,7 +69,7 @@ impl ShardKv {
         state.end_all_holds();
         state.phase = Some(Phase::BePulling(BePulling { sealed: true, ..moving }));
         self.store_shard(rows, shard, state);
-        ok_reply()
+        Reply::ok()
     }
 
     /// Marks a sealed shard absent, once the target has all of it. The rows become garbage, which each
@@ -80,19 +80,14 @@ impl ShardKv {
         match self.source_position(shard, config) {
             SourcePosition::NotStarted => not_ready(request.shard, request.config),
             // This must succeed: if the first reply was lost, the target would otherwise retry forever.
-            SourcePosition::Ended => ok_reply(),
+            SourcePosition::Ended => Reply::ok(),
             SourcePosition::InProgress(moving) if !moving.sealed => Reply::refused(
                 Code::NotReady,
                 format!("cannot delete shard {shard}: it is not sealed, so its move is incomplete"),
             ),
             SourcePosition::InProgress(moving) => {
-                let mut state = self.state(shard).clone();
-                state.mark_deleted(moving.to);
-                self.store_shard(rows, shard, state);
-                let gc_epoch = self.group.gc_epoch.saturating_add(1);
-                self.store_group(rows, GroupRow { gc_epoch, ..self.group });
-                self.resume_reconfiguration(rows, shard, config);
-                ok_reply()
+                self.discard_shard(rows, shard, config, moving.to);
+                Reply::ok()
             }
         }
     }
@@ -105,19 +100,29 @@ impl ShardKv {
     pub(crate) fn abandon_move(&mut self, rows: &mut IndexedWriteBatch<'_>, request: MoveId) -> Reply {
         let shard = ShardId(request.shard);
         let config = ConfigNum(request.config);
-        let Some(state) = self.shards.get(shard) else { return ok_reply() };
-        let Some(Phase::Pulling(pulling)) = &state.phase else { return ok_reply() };
+        let Some(state) = self.shards.get(shard) else { return Reply::ok() };
+        let Some(Phase::Pulling(pulling)) = &state.phase else { return Reply::ok() };
         if state.acquired_config != config.get() {
-            return ok_reply();
+            return Reply::ok();
         }
-        let mut state = state.clone();
-        let from = pulling.from;
-        state.mark_deleted(from);
+        self.discard_shard(rows, shard, config, pulling.from);
+        Reply::ok()
+    }
+
+    /// Ends the move at `config`: the rows of `shard` become garbage, and clients are sent to group `holder`.
+    fn discard_shard(
+        &mut self,
+        rows: &mut IndexedWriteBatch<'_>,
+        shard: ShardId,
+        config: ConfigNum,
+        holder: u64,
+    ) {
+        let mut state = self.state(shard).clone();
+        state.mark_deleted(holder);
         self.store_shard(rows, shard, state);
         let gc_epoch = self.group.gc_epoch.saturating_add(1);
         self.store_group(rows, GroupRow { gc_epoch, ..self.group });
         self.resume_reconfiguration(rows, shard, config);
-        ok_reply()
     }
 
     /// Records that the source group has deleted the shard.
@@ -128,7 +133,7 @@ impl ShardKv {
             rows.delete(RowKey::PendingSourceGc { config, shard }.encode());
             Arc::make_mut(&mut self.pending_source_gcs).remove(&(config, shard));
         }
-        ok_reply()
+        Reply::ok()
     }
 
     /// Records that the controller has committed a report, capped at the config that is really settled.
@@ -141,7 +146,7 @@ impl ShardKv {
         if config > self.group.reported {
             self.store_group(rows, GroupRow { reported: config, ..self.group });
         }
-        ok_reply()
+        Reply::ok()
     }
 }
 

@@ -12,7 +12,7 @@ use flotilla_types::{ConfigNum, EngineError, GroupId, IndexedWriteBatch, ShardCo
 use crate::api::{Code, Reply};
 use crate::rows::RowKey;
 use crate::state::{GroupRow, Phase};
-use crate::state_machine::{ShardKv, ok_reply};
+use crate::state_machine::ShardKv;
 
 impl ShardKv {
     /// Returns the number of the config to adopt next. A new group starts with its *base config*, the one
@@ -31,7 +31,7 @@ impl ShardKv {
         let num = config.number();
         let next = self.next_config();
         if num < next {
-            return Ok(ok_reply());
+            return Ok(Reply::ok());
         }
         if num > next {
             return Ok(Reply::refused(
@@ -53,7 +53,7 @@ impl ShardKv {
                 .for_each(|shard| self.process_configs_after(rows, shard, num.previous()));
         }
         self.compact_configs(rows);
-        Ok(ok_reply())
+        Ok(Reply::ok())
     }
 
     // Refuses configs that a correct controller never produces. Adopting one would leave shards unreachable.

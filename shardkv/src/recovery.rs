@@ -31,7 +31,7 @@ use crate::api::recovery::{CopyReport, RecoveryStep, Reset, ShardCopy, StepKind}
 use crate::api::{Code, Reply};
 use crate::rows::RowKey;
 use crate::state::{GroupRow, Phase, Serving, ShardState};
-use crate::state_machine::{ShardKv, ok_reply};
+use crate::state_machine::ShardKv;
 
 /// The retry delay suggested to clients whose shard is being recovered.
 const RECOVERY_RETRY_MS: u64 = 200;
@@ -128,7 +128,7 @@ impl ShardKv {
             // The group is already past this step.
             StepKind::Pause(_) | StepKind::Reset(_) | StepKind::FinishRefill(_) => {}
         }
-        Ok(ok_reply())
+        Ok(Reply::ok())
     }
 
     fn reset(
@@ -180,7 +180,7 @@ impl ShardKv {
             ..self.group
         };
         self.store_group(rows, group);
-        Ok(ok_reply())
+        Ok(Reply::ok())
     }
 
     /// Replaces the adopted configs by `config`, and deletes all that refers to the earlier ones.

@@ -33,7 +33,7 @@ use crate::rows::{IdempotencyId, RowKey};
 use crate::session::decode_session;
 use crate::sideload::NewRow;
 use crate::state::{GroupRow, ShardState};
-use crate::state_machine::{ShardKv, ok_reply};
+use crate::state_machine::ShardKv;
 use crate::validate::check_key;
 use crate::values::{DataRow, SessionRow, decode_u64, or_corrupt};
 use crate::write_batch::{SessionId, ShardWriteBatch};
@@ -123,7 +123,7 @@ impl ShardKv {
     pub(crate) fn open_restore(&mut self, rows: &mut IndexedWriteBatch<'_>, open: OpenRestore) -> Reply {
         let OpenRestore { restore, config } = open;
         if self.is_restoring() && self.group.open_restore_id == restore {
-            return ok_reply();
+            return Reply::ok();
         }
         let refusal = if restore == 0 {
             Some((Code::Invalid, "the restore id must be greater than 0".to_owned()))
@@ -158,7 +158,7 @@ impl ShardKv {
             self.store_shard(rows, shard, state);
         }
         self.store_group(rows, GroupRow { open_restore_id: restore, ..self.group });
-        ok_reply()
+        Reply::ok()
     }
 
     pub(crate) fn restore_rows(
@@ -176,7 +176,7 @@ impl ShardKv {
         }
         let applied = self.restored_batches(rows, batch.file, shard)?;
         if batch.batch < applied {
-            return Ok(ok_reply());
+            return Ok(Reply::ok());
         }
         if batch.batch > applied {
             let message = format!(
@@ -219,7 +219,7 @@ impl ShardKv {
             RowKey::RestoreProgress { file: batch.file, shard }.encode(),
             applied.to_be_bytes().to_vec(),
         );
-        Ok(ok_reply())
+        Ok(Reply::ok())
     }
 
     // Returns whether `restore` is the open restore, or the recovery that is refilling shards of this group.
@@ -261,7 +261,7 @@ impl ShardKv {
     ) -> Reply {
         let restore = publish.restore;
         if restore != 0 && self.group.published_restore_id == restore {
-            return ok_reply();
+            return Reply::ok();
         }
         if !self.is_restoring() || self.group.open_restore_id != restore {
             return Reply::refused(Code::OutDated, "this restore is not open in this group");
@@ -285,7 +285,7 @@ impl ShardKv {
             self.store_shard(rows, shard, state);
         }
         self.resume_after_fence(rows, publish.grace_from_ms);
-        ok_reply()
+        Reply::ok()
     }
 }
 
@@ -308,7 +308,7 @@ impl ShardKv {
         }
         self.discard_restored_rows(rows, ConfigNum(abandon.fresh_config))?;
         self.store_group(rows, GroupRow { open_restore_id: 0, reload_config: 0, ..self.group });
-        Ok(ok_reply())
+        Ok(Reply::ok())
     }
 
     /// Makes every shard empty under the prefix of `fresh_config`, and forgets the restore's progress.

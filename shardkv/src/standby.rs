@@ -21,7 +21,7 @@ use crate::idempotency::EVICT_BATCH_ROWS;
 use crate::restore::{CheckedRow, validate_row};
 use crate::rows::RowKey;
 use crate::state::{GroupRow, ShardState};
-use crate::state_machine::{ShardKv, ok_reply};
+use crate::state_machine::ShardKv;
 use crate::values::{SessionRow, or_corrupt};
 use crate::write_batch::{SessionId, ShardWriteBatch, bucket_end};
 
@@ -51,7 +51,7 @@ impl ShardKv {
             Some(_) if follow.reload_config != self.group.reload_config => {
                 Ok(Reply::refused(Code::OutDated, "this group restores another base"))
             }
-            Some(FollowStep::Reload(())) => Ok(ok_reply()),
+            Some(FollowStep::Reload(())) => Ok(Reply::ok()),
             Some(FollowStep::Stage(batch)) => Ok(self.stage_batch(rows, &batch)),
             Some(FollowStep::Apply(round)) => self.apply_staged_batch(rows, round),
             Some(FollowStep::Finalize(config)) => self.finalize(rows, config),
@@ -89,7 +89,7 @@ impl ShardKv {
         }
         self.discard_restored_rows(rows, ConfigNum(reload_config))?;
         self.store_group(rows, GroupRow { reload_config, ..self.group });
-        Ok(ok_reply())
+        Ok(Reply::ok())
     }
 
     fn stage_batch(&mut self, rows: &mut IndexedWriteBatch<'_>, staged: &StagedBatch) -> Reply {
@@ -100,7 +100,7 @@ impl ShardKv {
         let is_new_round = round > self.group.staged_round;
         let expected = if is_new_round { 0 } else { self.group.staged_batches };
         if batch < expected {
-            return ok_reply();
+            return Reply::ok();
         }
         if batch > expected {
             let message =
@@ -116,7 +116,7 @@ impl ShardKv {
         }
         rows.put(RowKey::StagedBatch { batch }.encode(), staged.to_bytes());
         self.store_group(rows, GroupRow { staged_round: round, staged_batches: batch + 1, ..self.group });
-        ok_reply()
+        Reply::ok()
     }
 
     fn apply_staged_batch(
@@ -129,7 +129,7 @@ impl ShardKv {
             return Ok(Reply::refused(Code::Invalid, format!("round {round} was not staged in this group")));
         }
         if round < staged_round || batch == staged_batches {
-            return Ok(ok_reply());
+            return Ok(Reply::ok());
         }
         let key = RowKey::StagedBatch { batch }.encode();
         let staged: StagedBatch = decode_strict(or_corrupt(rows.get(&key)?, "staged batch")?)?;
@@ -146,7 +146,7 @@ impl ShardKv {
         }
         rows.delete(key);
         self.store_group(rows, GroupRow { applied_batches: batch + 1, ..self.group });
-        Ok(Reply { version: staged_batches - batch - 1, ..ok_reply() })
+        Ok(Reply { version: staged_batches - batch - 1, ..Reply::ok() })
     }
 
     /// Deletes the batches that are not applied, and forgets their round.

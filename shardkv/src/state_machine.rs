@@ -450,11 +450,6 @@ impl PerformanceHints<Command, Query> for ShardKv {
     }
 }
 
-/// Returns the reply to a command that has taken effect, now or earlier.
-pub(crate) fn ok_reply() -> Reply {
-    Reply::ok()
-}
-
 fn write_state(rows: &mut IndexedWriteBatch<'_>, shard: ShardId, state: &ShardState) {
     let key = RowKey::Shard { shard }.encode();
     if *state == ShardState::default() {

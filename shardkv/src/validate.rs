@@ -102,17 +102,17 @@ pub(crate) fn validate_part(part: &Txn, shard: ShardId, shards: u32) -> Result<(
 pub(crate) fn check_key(key: &[u8]) -> Result<(), Reply> {
     match key.len() {
         0 => invalid("the key is empty; keys must be 1 to 4096 bytes long"),
-        len if len > KEY_BYTES_MAX => too_large("the key", len, KEY_BYTES_MAX),
+        len if len > KEY_BYTES_MAX => Err(too_large("the key", len, KEY_BYTES_MAX)),
         _ => Ok(()),
     }
 }
 
 /// Returns a `TooLarge` refusal that names the subject, its size and the limit.
-pub(crate) fn too_large<T>(subject: &str, len: usize, max: usize) -> Result<T, Reply> {
-    Err(Reply::refused(
+pub(crate) fn too_large(subject: &str, len: usize, max: usize) -> Reply {
+    Reply::refused(
         Code::TooLarge,
         format!("{subject} is {len} bytes, which exceeds the limit of {max} bytes"),
-    ))
+    )
 }
 
 fn invalid<T>(message: impl Into<String>) -> Result<T, Reply> {
@@ -152,7 +152,7 @@ pub fn validate_txn(txn: &Txn) -> Result<(), Reply> {
             Some(single) => check_op(single)?,
         };
     }
-    if bytes > limits.bytes { too_large("the transaction", bytes, limits.bytes) } else { Ok(()) }
+    if bytes > limits.bytes { Err(too_large("the transaction", bytes, limits.bytes)) } else { Ok(()) }
 }
 
 // Validates one operation, and returns the total size of its key and values.
@@ -190,7 +190,7 @@ fn check_op(op: &Kind) -> Result<usize, Reply> {
 fn check_sizes(key: &[u8], values: [&[u8]; 2]) -> Result<usize, Reply> {
     check_key(key)?;
     match values.iter().find(|value| value.len() > VALUE_BYTES_MAX) {
-        Some(value) => too_large("the value", value.len(), VALUE_BYTES_MAX),
+        Some(value) => Err(too_large("the value", value.len(), VALUE_BYTES_MAX)),
         None => Ok(key.len() + values.iter().map(|value| value.len()).sum::<usize>()),
     }
 }

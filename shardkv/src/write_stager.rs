@@ -298,8 +298,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
         };
         let len = old.len() + append.suffix.len();
         if len > VALUE_BYTES_MAX {
-            return Ok(too_large::<()>("the value after the append", len, VALUE_BYTES_MAX)
-                .expect_err("always an error"));
+            return Ok(too_large("the value after the append", len, VALUE_BYTES_MAX));
         }
         // Drop the staged reference, so that later appends to the key extend the first one's copy in place.
         self.keys.get_mut(&append.key).expect("the key was loaded").row = None;

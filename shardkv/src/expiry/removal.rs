@@ -11,7 +11,7 @@ use crate::api::{Code, Reply, RowKind};
 use crate::collections::garbage_key_of;
 use crate::rows::{KeySpace, RowKey};
 use crate::state::ShardState;
-use crate::state_machine::{ShardKv, ok_reply};
+use crate::state_machine::ShardKv;
 use crate::txn::OpenTxns;
 use crate::write_batch::ShardWriteBatch;
 
@@ -36,7 +36,7 @@ impl ShardKv {
         let shard = ShardId(tick.shard);
         match self.refuse_unless_serving(shard) {
             Some(refusal) if refusal.code() == Code::Invalid => return Ok(refusal),
-            Some(_) => return Ok(ok_reply()),
+            Some(_) => return Ok(Reply::ok()),
             None => {}
         }
         let mut batch = self.shard_batch(rows, shard);
@@ -47,7 +47,7 @@ impl ShardKv {
         batch.state.schedule_end_of_holds();
         let state = batch.state;
         self.store_shard(rows, shard, state);
-        Ok(ok_reply())
+        Ok(Reply::ok())
     }
 }
 

@@ -8,7 +8,7 @@ use crate::api::Reply;
 use crate::api::command::Tick;
 use crate::api::txn::Intent;
 use crate::state::ShardState;
-use crate::state_machine::{ShardKv, ok_reply};
+use crate::state_machine::ShardKv;
 use crate::values::DataRow;
 use crate::write_batch::ShardWriteBatch;
 
@@ -95,13 +95,13 @@ impl ShardKv {
         // A read requested this tick before the freeze. Time must not advance now, so that read is answered
         // at the time of the freeze.
         if self.is_frozen() {
-            return self.served_reply(shard, ok_reply());
+            return self.served_reply(shard, Reply::ok());
         }
         let mut batch = self.shard_batch(rows, shard);
         batch.advance_time(tick.now_ms);
         let state = batch.state;
         self.store_shard(rows, shard, state);
-        self.served_reply(shard, ok_reply())
+        self.served_reply(shard, Reply::ok())
     }
 }
 

@@ -24,7 +24,7 @@ use super::read_events;
 use crate::api::feed::{Archive, ArchiveState, Event, EventKind};
 use crate::api::{Code, Reply, Row, RowKind};
 use crate::state::ShardState;
-use crate::state_machine::{ShardKv, ok_reply};
+use crate::state_machine::ShardKv;
 use crate::values::DataRow;
 use crate::write_batch::ShardWriteBatch;
 
@@ -132,7 +132,7 @@ impl ShardKv {
             let state = batch.state;
             self.store_shard(rows, shard, state);
         }
-        ok_reply()
+        Reply::ok()
     }
 
     // Returns the state in which `command` leaves a shard.

@@ -45,7 +45,7 @@ use crate::api::feed::{Event, FeedState, RenewFeeds};
 use crate::api::{Code, Reply};
 use crate::rows::{KeySpace, RowKey, ShardPrefix};
 use crate::state::ShardState;
-use crate::state_machine::{ShardKv, ok_reply};
+use crate::state_machine::ShardKv;
 use crate::write_batch::ShardWriteBatch;
 
 /// The number of discarded events that each new event deletes. The deletion keeps up unless the number of
@@ -120,7 +120,7 @@ impl ShardKv {
             }
             self.store_shard(rows, shard, state);
         }
-        ok_reply()
+        Reply::ok()
     }
 
     /// Ends all feeds without taking versions. Only for a group whose shards have never been written to.

@@ -127,7 +127,7 @@ impl ShardKv {
         let largest = created.iter().map(|new| new.intent.encoded_len()).max()?;
         let max = self.options.limits.intent_bytes_max as usize;
         if largest > max {
-            return too_large::<()>("the transaction with its locks in one shard", largest, max).err();
+            return Some(too_large("the transaction with its locks in one shard", largest, max));
         }
         let in_shards = created.iter().find_map(|new| Some((new.shard, self.reached_shard_limit(new)?)));
         let (shard, limit) = in_shards.or_else(|| {
