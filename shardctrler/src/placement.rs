@@ -64,11 +64,8 @@ pub fn exclude_targets(
     is_excluded: impl Fn(u64) -> bool,
 ) {
     for node in registry.nodes.iter().map(|record| record.node).filter(|node| is_excluded(*node)) {
-        let is_absent = |group: &&GroupRecord| {
-            group.state() != GroupState::TornDown
-                && !group.has_replica_on(node)
-                && group.removing_replicas().iter().all(|replica| replica.node != node)
-        };
+        let is_absent =
+            |group: &&GroupRecord| group.state() != GroupState::TornDown && !uses_node(group, node);
         stopped.extend(
             registry.groups.iter().filter(is_absent).map(|group| ((group.gid, node), Health::Suspect)),
         );
@@ -264,6 +261,11 @@ pub fn can_complete(registry: &Registry, group: &GroupRecord, is_alive: impl Fn(
     let is_present = |replica: &&Replica| is_alive(replica.node) && has_disk(registry, replica);
     let (present, missing): (Vec<&Replica>, Vec<&Replica>) = old.partition(is_present);
     present.len() > missing.len()
+}
+
+/// Returns whether `node` has a replica of `group`, including one that is being removed.
+pub(crate) fn uses_node(group: &GroupRecord, node: u64) -> bool {
+    group.replicas.iter().chain(group.removing_replicas()).any(|replica| replica.node == node)
 }
 
 /// Returns whether the replica's node is still registered with the replica's disk.
@@ -650,8 +652,7 @@ impl PlacementView<'_> {
     fn is_candidate(&self, group: &GroupRecord, record: &NodeRecord) -> bool {
         let node = record.node;
         !record.drained
-            && !group.has_replica_on(node)
-            && group.removing_replicas().iter().all(|replica| replica.node != node)
+            && !uses_node(group, node)
             && self.replica_health(group, node) == Health::Alive
             && !self.observed.failed_targets.contains(&(group.gid, node))
     }

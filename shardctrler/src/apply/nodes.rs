@@ -10,7 +10,7 @@ use crate::api::{
 };
 use crate::apply::bootstrap::parse_cluster_id;
 use crate::decommission::{REMOVED_DISKS_MAX, decommission_reason};
-use crate::placement::has_disk;
+use crate::placement::{has_disk, uses_node};
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::state_machine::ShardCtrler;
 use crate::write_batch::CtrlerWriteBatch;
@@ -70,10 +70,7 @@ pub(crate) fn remove_node(batch: &mut CtrlerWriteBatch<'_, '_, '_>, node: u64) -
         let unknown = Refusal::not_found(format!("node: {node} never registered; see flotilla ctl nodes"));
         return if was_removed { Ok(CommandOutput::default()) } else { Err(unknown) };
     }
-    let is_hosted = |group: &&GroupRecord| {
-        let mut replicas = group.replicas.iter().chain(group.removing_replicas());
-        group.state() != GroupState::TornDown && replicas.any(|replica| replica.node == node)
-    };
+    let is_hosted = |group: &&GroupRecord| group.state() != GroupState::TornDown && uses_node(group, node);
     if let Some(GroupRecord { gid, .. }) = batch.registry.groups.iter().find(is_hosted) {
         let note = if *gid == 0 { " (the controller)" } else { "" };
         return Err(Refusal::refused(format!(
