@@ -299,9 +299,9 @@ impl Gateway {
         Arc::new(move |account| gateway.upgrade().map(|gateway| gateway.reserver(account)))
     }
 
-    /// Returns the client for watches and the polls of locks, which has the default time limit.
-    pub(crate) fn watch_client(&self) -> Client {
-        self.0.watches.with_idle_timeout(TIMEOUT_DEFAULT)
+    /// Returns the client for a user's watches and polls of locks, which has the default time limit.
+    pub(crate) fn watch_client(&self, account: Account) -> Client {
+        self.0.watches.with_idle_timeout(TIMEOUT_DEFAULT).with_account(account)
     }
 
     /// Like [`Self::client`], for the user of `call`. Slow transfers postpone `deadline` unless that user has

@@ -106,7 +106,7 @@ impl Gateway {
         request: PollKeyRequest,
         wait: Duration,
     ) -> Option<PollKeyResponse> {
-        self.watch_client().with_account(account).poll_key(request, wait).await
+        self.watch_client(account).poll_key(request, wait).await
     }
 
     /// Reads `keys`, each of which comes with a tag, with one request to each group. Each item of the stream

@@ -46,7 +46,7 @@ impl Gateway {
             // A poll is short, so a revocation soon ends the wait. Like a watch, it takes no permit, and uses
             // connections on which it delays no other requests.
             let timeout = deadline.saturating_duration_since(Instant::now() + waiter.poll_time());
-            let client = self.watch_client().with_account(call.caller.account());
+            let client = self.watch_client(call.caller.account());
             let client = match call.deadline {
                 Some(_) => client.with_timeout(timeout),
                 None => client.with_idle_timeout(timeout),

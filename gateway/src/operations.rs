@@ -55,7 +55,12 @@ impl Gateway {
             return Err(Error::invalid(RESERVED_MESSAGE));
         }
         call.caller.check_key(Permission::Read, &request.key)?;
-        let read = self.read_key(call, &request, Memory::Required).await?;
+        let request = &request;
+        let send = |client: Client| async move {
+            let key = request.key.clone();
+            if request.stale { client.read_stale(key).await } else { client.read(key).await }
+        };
+        let read = self.read(call, Memory::Required, send, |read: &ReadResult| read.value.as_ref()).await?;
         let ttl_ms = read.ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         Ok(read.value.map_or_else(v1::GetResponse::default, |value| v1::GetResponse {
             found: true,
@@ -63,23 +68,6 @@ impl Gateway {
             version: read.version,
             ttl_ms,
         }))
-    }
-
-    /// Reads a key. The caller must check the user's permission, and count the value against `call.quota`.
-    ///
-    /// # Errors
-    /// Fails if the key is invalid, or cannot be read by the deadline.
-    async fn read_key(
-        &self,
-        call: &Call,
-        request: &v1::GetRequest,
-        memory: Memory,
-    ) -> Result<ReadResult, Error> {
-        let send = |client: Client| async move {
-            let key = request.key.clone();
-            if request.stale { client.read_stale(key).await } else { client.read(key).await }
-        };
-        self.read(call, memory, send, |read| read.value.as_ref()).await
     }
 
     /// Calls `send` with the client that suits the size of the `value` in its result.

@@ -89,7 +89,7 @@ impl Gateway {
         let cursor = parse_cursor(&request.cursor)?;
         let _in_flight = self.begin_on_keys(call.deadline()).await?;
         let mut watcher = Box::new(Watcher {
-            client: self.watch_client().with_account(call.caller.account()),
+            client: self.watch_client(call.caller.account()),
             call: call.clone(),
             range,
             keys_only: request.keys_only,

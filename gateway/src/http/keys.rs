@@ -190,7 +190,8 @@ pub(super) async fn keep_alive(gateway: &Gateway, request: ApiRequest, body: Bod
 /// `GET /v1/ttl/{key}`.
 pub(super) async fn get_ttl(gateway: &Gateway, request: ApiRequest) -> Answer {
     request.query([])?;
-    ttl_response(gateway.expire(&request.call, expire_request(request.key, None, String::new())).await?)
+    let read = v1::ExpireRequest { key: request.key, change: None, idempotency_key: String::new() };
+    ttl_response(gateway.expire(&request.call, read).await?)
 }
 
 /// `PUT /v1/ttl/{key}`.
@@ -208,16 +209,13 @@ pub(super) async fn clear_ttl(gateway: &Gateway, request: ApiRequest, body: Body
 async fn change_ttl(gateway: &Gateway, request: ApiRequest, body: Body, change: Change) -> Answer {
     request.refuse_preconditions()?;
     refuse_body(body).await?;
-    let expire = expire_request(request.key.clone(), Some(change), request.idempotency_key()?);
+    let idempotency_key = request.idempotency_key()?;
+    let expire = v1::ExpireRequest { key: request.key, change: Some(change), idempotency_key };
     ttl_response(gateway.expire(&request.call, expire).await?)
 }
 
 fn missing_ttl() -> ApiError {
     ApiError::invalid("the query parameter ttl is missing: add it, as in ?ttl=30s")
-}
-
-fn expire_request(key: Bytes, change: Option<Change>, idempotency_key: String) -> v1::ExpireRequest {
-    v1::ExpireRequest { key, change, idempotency_key }
 }
 
 fn ttl_response(v1::ExpireResponse { found, ttl_ms, version }: v1::ExpireResponse) -> Answer {
