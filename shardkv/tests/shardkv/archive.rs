@@ -14,7 +14,7 @@ use flotilla_shardkv::values::{DataRow, SessionRow};
 use flotilla_shardkv_testkit::cluster::txn::txn;
 use flotilla_shardkv_testkit::cluster::{Replica, TestCluster, append, atomic, delete, get, put};
 use flotilla_shardkv_testkit::steps::{key_of, shard_of};
-use flotilla_types::{GroupId, ShardConfig, ShardId, StateMachine};
+use flotilla_types::{GroupId, ShardId, StateMachine};
 use proptest::prelude::*;
 
 use crate::clock_reset::Shard;
@@ -244,11 +244,7 @@ fn run(cluster: &mut TestCluster, backups: &mut [Backup], step: Step) {
             let renewal = RenewFeeds { shards: vec![0, 1], now_ms, keep_ms: 30, keep_bytes: 200 };
             commit_everywhere(cluster, &Kind::RenewFeeds(renewal));
         }
-        Step::Assign(shards) => cluster.configs.push(ShardConfig {
-            num: cluster.configs.len() as u64,
-            shards,
-            cluster_version: 1,
-        }),
+        Step::Assign(owners) => _ = cluster.publish_config(owners),
         Step::CatchUp { bytes_max } => {
             for backup in backups {
                 let snapshot =

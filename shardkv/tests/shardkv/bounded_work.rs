@@ -4,15 +4,14 @@
 use flotilla_shardkv::api::command::{Kind, Tick, Write};
 use flotilla_shardkv::api::op::{Expected, Kind as OpKind, Op};
 use flotilla_shardkv::api::{
-    Code, Command, Freeze, LockMode, Query, QueryResult, Reply, ScanQuery, ShardStatus, WriteId,
+    Code, Freeze, LockMode, Query, QueryResult, Reply, ScanQuery, ShardStatus, WriteId,
 };
 use flotilla_shardkv::{Action, KvLimits, Options, ShardKv};
-use flotilla_shardkv_testkit::cluster::{append, atomic, cas, delete, get, put};
+use flotilla_shardkv_testkit::cluster::{append, apply_entries, atomic, cas, delete, get, put};
 use flotilla_shardkv_testkit::steps::txn_of;
 use flotilla_types::limits::{TXN_OPS_MAX, VALUE_BYTES_MAX};
 use flotilla_types::{
-    Bytes, ConfigNum, Engine, GroupId, IndexedWriteBatch, MemEngine, ShardConfig, ShardId, StateMachine,
-    shard_of_key,
+    Bytes, ConfigNum, Engine, GroupId, MemEngine, ShardConfig, ShardId, StateMachine, shard_of_key,
 };
 
 const NOW_MS: u64 = 1_000_000;
@@ -52,21 +51,8 @@ impl Group {
         group
     }
 
-    /// Applies log entries as one apply batch.
     fn apply_entries(&mut self, entries: Vec<Vec<Kind>>) -> Vec<Reply> {
-        let view = self.engine.view();
-        let mut writes = IndexedWriteBatch::new(&view);
-        let mut replies = Vec::new();
-        for entry in entries {
-            writes.begin_entry();
-            for kind in entry {
-                let response = self.kv.apply(&mut writes, Command { kind: Some(kind) });
-                replies.extend(response.expect("MemEngine is infallible").reply);
-            }
-        }
-        self.kv.finish_batch(&mut writes);
-        self.engine.write(writes.into_batch()).expect("MemEngine is infallible");
-        replies
+        apply_entries(&mut self.kv, &self.engine, entries)
     }
 
     fn apply(&mut self, kind: Kind) -> Reply {

@@ -7,7 +7,7 @@ use flotilla_shardkv::api::freeze::Freeze;
 use flotilla_shardkv::api::{Code, Query, QueryResult, Reply, ResetClock, ScanQuery, ShardPhase, WriteId};
 use flotilla_shardkv::{KvLimits, Options};
 use flotilla_shardkv_testkit::cluster::{Group, TestCluster, append, put, to_bytes};
-use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine};
+use flotilla_types::{ConfigNum, GroupId, ShardId, StateMachine};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
@@ -29,7 +29,7 @@ impl Shard {
         let mut cluster = TestCluster::new(1);
         cluster.now_ms = START;
         cluster.chunk_bytes = 100;
-        cluster.configs.push(ShardConfig { num: 1, shards: vec![1], cluster_version: 1 });
+        cluster.publish_config(vec![1]);
         let group = |gid| Group::new(Options { limits, ..Options::new(GroupId(gid), ConfigNum(1), 1) });
         cluster.groups = vec![group(1), group(2)];
         cluster.settle();
@@ -60,8 +60,7 @@ impl Shard {
     }
 
     fn put(&mut self, key: &str, ttl_ms: u64) {
-        let id = self.cluster.fresh_id();
-        assert_eq!(self.write(id, put(key.as_bytes(), b"v", ttl_ms)).code(), Code::Ok, "{key}");
+        assert_eq!(self.run(put(key.as_bytes(), b"v", ttl_ms)).code(), Code::Ok, "{key}");
     }
 
     pub fn get(&mut self, key: &str) -> Option<String> {
@@ -96,12 +95,20 @@ impl Shard {
 
     /// Gives the shard to the other group in a new config.
     pub fn start_move(&mut self) {
-        let latest = self.cluster.configs.last().expect("a config");
-        self.cluster.configs.push(ShardConfig {
-            num: latest.num + 1,
-            shards: vec![3 - latest.shards[0]],
-            cluster_version: 1,
-        });
+        let owner = self.cluster.configs.last().expect("a config").shards[0];
+        self.cluster.publish_config(vec![3 - owner]);
+    }
+
+    /// Moves the shard to the other group.
+    pub fn complete_move(&mut self) {
+        self.start_move();
+        self.cluster.settle();
+    }
+
+    /// Starts a freeze that has no timestamp.
+    pub fn freeze(&mut self) {
+        let freeze = Freeze { freeze: 1, config: 1, lease_ms: 1, ..Freeze::default() };
+        assert_eq!(self.serving().commit(Kind::Freeze(freeze)).code(), Code::Ok);
     }
 
     /// Performs each pending action of both groups once.
@@ -181,11 +188,7 @@ fn reset_during_a_move_reaches_the_target_and_returns_with_the_shard() {
     let finish = |shard: &mut Shard| assert!(shard.cluster.settle() > 0);
     check_short_clock_jump(begin, finish);
     // Group 1 remembers the time and the floor of the clock jump, which must not win when the shard returns.
-    let move_now = |shard: &mut Shard| {
-        shard.start_move();
-        shard.cluster.settle();
-    };
-    check_short_clock_jump(move_now, move_now);
+    check_short_clock_jump(Shard::complete_move, Shard::complete_move);
 }
 
 #[test]

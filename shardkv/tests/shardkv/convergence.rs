@@ -37,17 +37,9 @@ struct CopyStats {
 
 // Applies the commands as one apply batch.
 fn apply(replica: &mut Replica, kinds: impl IntoIterator<Item = Kind>) {
-    let view = replica.engine.view();
-    let mut writes = IndexedWriteBatch::new(&view);
-    for kind in kinds {
-        let response =
-            replica.kv.apply(&mut writes, Command { kind: Some(kind) }).expect("MemEngine is infallible");
-        assert_eq!(response.reply.expect("a reply").code(), Code::Ok);
+    for reply in cluster::apply_entries(&mut replica.kv, &replica.engine, vec![Vec::from_iter(kinds)]) {
+        assert_eq!(reply.code(), Code::Ok);
     }
-    replica.kv.finish_batch(&mut writes);
-    let batch = writes.into_batch();
-    drop(view);
-    replica.engine.write(batch).expect("MemEngine is infallible");
 }
 
 // Returns writes that cycle through all `keys` keys in a scattered order.

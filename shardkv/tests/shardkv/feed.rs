@@ -108,7 +108,9 @@ impl Shard {
         self.serving().leader.kv.feed(ShardId(0)).copied()
     }
 
-    fn adopt_configs(&mut self) {
+    /// Starts a move, and lets both groups adopt its config.
+    pub fn begin_copy(&mut self) {
+        self.start_move();
         let num = ConfigNum(self.cluster.configs.len() as u64 - 1);
         for gid in [GroupId(1), GroupId(2)] {
             self.cluster.step(gid, &Action::FetchConfig { num });
@@ -118,6 +120,14 @@ impl Shard {
     /// Returns group 2's request for the next chunk, unless its move has ended.
     fn pull(&mut self) -> Option<Action> {
         self.cluster.pull_action(GroupId(2), ShardId(0))
+    }
+
+    /// Copies the shard until group 2 has an event.
+    fn pull_first_event(&mut self) {
+        while event_rows(&self.cluster.groups[1].leader) == 0 {
+            let pull = self.pull().expect("the move has not ended");
+            self.cluster.step(GroupId(2), &pull);
+        }
     }
 
     fn write_command(&mut self, op: OpKind) -> Kind {
@@ -433,8 +443,7 @@ fn reserved_version_delays_no_event_and_does_not_depend_on_a_later_feed() {
 fn move_rounds_end_although_events_fill_every_chunk() {
     let mut shard = Shard::new(KvLimits { seal_threshold_bytes: 0, ..KvLimits::default() });
     shard.renew(UNLIMITED);
-    shard.start_move();
-    shard.adopt_configs();
+    shard.begin_copy();
     let id = shard.cluster.fresh_id();
     let mut chunks = 0;
     // One hot key has a single change-log entry, but its events arrive as fast as they are copied.
@@ -453,8 +462,7 @@ fn move_rounds_end_although_events_fill_every_chunk() {
 fn chunk_with_a_gap_in_its_events_is_refused() {
     let mut shard = Shard::watched(UNLIMITED);
     shard.run(many_puts(3));
-    shard.start_move();
-    shard.adopt_configs();
+    shard.begin_copy();
     shard.cluster.chunk_bytes = 1 << 20;
     let pull = shard.pull().expect("the move has begun");
     let TransferReply::Chunk(mut chunk) = shard.cluster.serve_transfer(GroupId(1), &pull) else {
@@ -468,14 +476,9 @@ fn chunk_with_a_gap_in_its_events_is_refused() {
 fn rolled_back_move_leaves_the_feed_at_the_source() {
     let mut shard = Shard::watched(UNLIMITED);
     shard.run(many_puts(3));
-    shard.start_move();
-    shard.adopt_configs();
-    while event_rows(&shard.cluster.groups[1].leader) == 0 {
-        let pull = shard.pull().expect("the move has not ended");
-        shard.cluster.step(GroupId(2), &pull);
-    }
-    shard.start_move();
-    shard.adopt_configs();
+    shard.begin_copy();
+    shard.pull_first_event();
+    shard.begin_copy();
     shard.cluster.settle();
     shard.cluster.groups[1].leader.collect_garbage();
     assert_eq!(event_rows(&shard.cluster.groups[1].leader), 0);
@@ -506,12 +509,8 @@ fn recovery_ends_the_feed_of_a_damaged_shard_only() {
     for (holder, damaged) in [(1, vec![]), (1, vec![0]), (2, vec![0])] {
         let mut shard = Shard::watched(UNLIMITED);
         shard.run(many_puts(3));
-        shard.start_move();
-        shard.adopt_configs();
-        while event_rows(&shard.cluster.groups[1].leader) == 0 {
-            let pull = shard.pull().expect("the move has not ended");
-            shard.cluster.step(GroupId(2), &pull);
-        }
+        shard.begin_copy();
+        shard.pull_first_event();
         let config = Some(ShardConfig { num: 3, shards: vec![holder], cluster_version: 1 });
         let reset = Reset { config, damaged: damaged.clone(), refill: Vec::new(), version_floor: 100 };
         for kind in [StepKind::Pause(Pause { lost_quorum: false }), StepKind::Reset(reset)] {
@@ -590,8 +589,7 @@ proptest! {
         shard.renew(keep_bytes);
         shard.run(many_puts(9));
         shard.cluster.chunk_bytes = chunk_bytes;
-        shard.start_move();
-        shard.adopt_configs();
+        shard.begin_copy();
         for step in steps {
             let Some(pull) = shard.pull() else { break };
             match step {

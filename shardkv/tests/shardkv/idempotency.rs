@@ -1,8 +1,6 @@
 //! A write that is repeated with its idempotency key, under a new write id, is applied once.
 
 use flotilla_shardkv::KvLimits;
-use flotilla_shardkv::api::command::Kind;
-use flotilla_shardkv::api::freeze::Freeze;
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::{
     Code, IDEMPOTENCY_CALL_MAX, IDEMPOTENCY_WINDOW, IdempotencyKey, Reply, ShardPhase, WriteId,
@@ -21,11 +19,10 @@ fn named(name: &str) -> Option<IdempotencyKey> {
     Some(IdempotencyKey { key: name.to_owned().into(), user: "ada".to_owned() })
 }
 
-/// Sends `op` as a new client.
+/// Sends `op` as a new client, with an idempotency key.
 fn send(shard: &mut Shard, key: Option<IdempotencyKey>, op: OpKind) -> Reply {
-    let id = shard.cluster.fresh_id();
     shard.cluster.next_idempotency_key = key;
-    shard.write(id, op)
+    shard.run(op)
 }
 
 /// Increments the key `k`, and returns the value in the reply.
@@ -60,13 +57,11 @@ fn repeat_is_applied_once_after_snapshot_move_restore_and_during_a_freeze() {
     };
     shard.serving().leader = shard.serving().leader.clone_from_rows();
     check(&mut shard, "after a snapshot");
-    shard.start_move();
-    shard.cluster.settle();
+    shard.complete_move();
     check(&mut shard, "after a move");
     shard.dump_and_restore();
     check(&mut shard, "after a restore");
-    let freeze = Freeze { freeze: 1, config: 1, lease_ms: 1, ..Freeze::default() };
-    assert_eq!(shard.serving().commit(Kind::Freeze(freeze)).code(), Code::Ok);
+    shard.freeze();
     check(&mut shard, "during a freeze");
     assert_eq!(count(&mut shard, "c"), Err(Code::ReadOnly));
 }
@@ -86,11 +81,11 @@ fn scope_is_the_user_and_the_written_key() {
 fn outcomes_are_remembered_and_refusals_are_not() {
     let mut shard = Shard::new(KvLimits::default());
     assert_eq!(send(&mut shard, named("delete"), delete(b"k")).code(), Code::NoKey);
-    send(&mut shard, None, put(b"k", b"text", 0));
+    shard.run(put(b"k", b"text", 0));
     assert_eq!(send(&mut shard, named("delete"), delete(b"k")).code(), Code::NoKey);
     assert_eq!(send(&mut shard, named("cas"), cas(b"k", None, Some(b"v"))).code(), Code::CompareFailed);
     assert_eq!(count(&mut shard, "count"), Err(Code::NotAnInteger));
-    send(&mut shard, None, delete(b"k"));
+    shard.run(delete(b"k"));
     assert_eq!(send(&mut shard, named("cas"), cas(b"k", None, Some(b"v"))).code(), Code::CompareFailed);
     assert_eq!(count(&mut shard, "count"), Ok(1));
     assert_eq!(
@@ -130,7 +125,7 @@ fn evicted_sessions_take_no_idempotency_key_with_them() {
     shard.write(first, increment(b"k", 1, 0));
     for _ in 0..20 {
         shard.cluster.now_ms += 3000;
-        send(&mut shard, None, put(b"other", b"", 0));
+        shard.run(put(b"other", b"", 0));
     }
     assert_eq!(shard.write(first, increment(b"k", 1, 0)).code(), Code::SessionExpired, "the session is gone");
     assert_eq!(count(&mut shard, "a"), Ok(1));
@@ -161,7 +156,7 @@ fn full_shard_refuses_new_keys_and_neither_forgets_one_nor_evicts_a_session() {
         Ok(1),
         "the old session still answers"
     );
-    assert_eq!(value(&send(&mut shard, None, increment(b"other", 1, 0))), Ok(2));
+    assert_eq!(value(&shard.run(increment(b"other", 1, 0))), Ok(2));
     assert_eq!(count(&mut shard, "1"), Ok(1));
 
     let retry_after_ms = send(&mut shard, named("new"), delete(b"k")).retry_after_ms;
@@ -178,7 +173,7 @@ fn ordinary_writes_remove_expired_records_in_bounded_batches() {
     (0..70).for_each(|name| assert!(count(&mut shard, &name.to_string()).is_ok()));
     shard.cluster.now_ms += DAY_MS;
     for left in [6, 0] {
-        send(&mut shard, None, put(b"other", b"", 0));
+        shard.run(put(b"other", b"", 0));
         assert_eq!(records(shard.serving()).len(), left);
     }
 }
@@ -228,7 +223,7 @@ fn restore_into_other_shard_counts_keeps_each_record_once_and_with_its_key() {
 fn record_keeps_its_lifetime_through_a_clock_reset_and_a_restore() {
     let mut shard = Shard::new(KvLimits::default());
     shard.cluster.now_ms += DAY_MS;
-    send(&mut shard, None, put(b"other", b"", 0));
+    shard.run(put(b"other", b"", 0));
     shard.cluster.now_ms -= DAY_MS;
     assert_eq!(shard.reset(), Code::Ok);
     shard.cluster.now_ms += 1;
@@ -263,8 +258,7 @@ fn user_fills_only_its_share_of_the_records_also_after_a_move_and_a_restore() {
     shard.cluster.account = 1;
     let accepted = (0..20).filter(|name| count(&mut shard, &name.to_string()).is_ok()).count();
     assert!((5..9).contains(&accepted), "{accepted}");
-    shard.start_move();
-    shard.cluster.settle();
+    shard.complete_move();
     assert_eq!(count(&mut shard, "new"), Err(Code::IdempotencyKeysFull));
     assert_eq!(count(&mut shard, "0"), Ok(1), "a repeat is still answered");
     shard.cluster.account = 2;
@@ -302,12 +296,12 @@ fn flood_of_sessions_from_the_future_neither_expires_nor_blocks_another_user() {
     }
     shard.cluster.account = 1;
     assert_eq!(value(&shard.write(first, increment(b"k", 1, 0))), Ok(1));
-    assert_eq!(value(&send(&mut shard, None, increment(b"k", 1, 0))), Ok(2));
+    assert_eq!(value(&shard.run(increment(b"k", 1, 0))), Ok(2));
 
     // Old sessions are evicted long before their hour is over, and a late retry is not applied again.
     shard.cluster.now_ms += WINDOW_MS;
     shard.cluster.account = 2;
-    assert_eq!(send(&mut shard, None, put(b"other", b"", 0)).code(), Code::Ok);
+    assert_eq!(shard.run(put(b"other", b"", 0)).code(), Code::Ok);
     assert_eq!(shard.write(first, increment(b"k", 1, 0)).code(), Code::SessionExpired);
 }
 
@@ -319,13 +313,12 @@ fn read_and_append() -> OpKind {
 #[test]
 fn large_reply_answers_a_retry_and_a_repeat_after_a_move_and_a_restore() {
     let mut shard = Shard::new(KvLimits::default());
-    send(&mut shard, None, put(b"k", &vec![7; 300_000], 0));
+    shard.run(put(b"k", &vec![7; 300_000], 0));
     let id = shard.cluster.fresh_id();
     shard.cluster.next_idempotency_key = named("a");
     let first = shard.write(id, read_and_append());
     assert_eq!(first.results[0].value.as_ref().map(|value| value.len()), Some(300_000));
-    shard.start_move();
-    shard.cluster.settle();
+    shard.complete_move();
     shard.dump_and_restore();
     for again in [shard.write(id, read_and_append()), send(&mut shard, named("a"), read_and_append())] {
         assert!(again.results[0].value == first.results[0].value);
@@ -339,20 +332,20 @@ fn large_replies_are_bounded_without_expiring_or_blocking_small_writes() {
         let mut shard = Shard::new(KvLimits { session_rows_max: 32, ..KvLimits::default() });
         let first = shard.cluster.fresh_id();
         assert_eq!(value(&shard.write(first, increment(b"n", 1, 0))), Ok(1));
-        send(&mut shard, None, put(b"k", &vec![7; 128 * 1024], 0));
+        shard.run(put(b"k", &vec![7; 128 * 1024], 0));
         shard.cluster.account = account;
         for index in 0..6 {
             let expected = if index < admitted { Code::Ok } else { Code::Overloaded };
-            assert_eq!(send(&mut shard, None, read_and_append()).code(), expected, "{account}: {index}");
+            assert_eq!(shard.run(read_and_append()).code(), expected, "{account}: {index}");
         }
         assert_eq!(shard.get("k").map(|value| value.len()), Some(128 * 1024 + admitted));
         shard.cluster.account = 2;
         assert_eq!(value(&shard.write(first, increment(b"n", 1, 0))), Ok(1));
-        assert_eq!(value(&send(&mut shard, None, increment(b"n", 1, 0))), Ok(2));
+        assert_eq!(value(&shard.run(increment(b"n", 1, 0))), Ok(2));
 
         shard.cluster.account = account;
         shard.cluster.now_ms += WINDOW_MS;
-        let codes = [(); 2].map(|()| send(&mut shard, None, read_and_append()).code());
+        let codes = [(); 2].map(|()| shard.run(read_and_append()).code());
         assert_eq!(codes[1], Code::Ok, "the first attempt evicts the old sessions");
     }
 }

@@ -2,16 +2,10 @@
 //! moves and retries.
 
 use flotilla_shardkv::KvLimits;
-use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::{Code, Reply};
 use flotilla_shardkv_testkit::cluster::{atomic, expire, get, increment, put, to_bytes};
 
 use crate::clock_reset::Shard;
-
-fn write(shard: &mut Shard, op: OpKind) -> Reply {
-    let id = shard.cluster.fresh_id();
-    shard.write(id, op)
-}
 
 fn ttl_ms(shard: &mut Shard) -> u64 {
     let now_ms = shard.cluster.now_ms;
@@ -37,8 +31,8 @@ fn increment_accepts_only_plain_decimal_integers_and_never_wraps() {
     cases.extend(bad.map(|text| (text, 1, Err(Code::NotAnInteger))));
     let mut shard = Shard::new(KvLimits::default());
     for (before, delta, expected) in cases {
-        write(&mut shard, put(b"k", before.as_bytes(), 0));
-        let reply = write(&mut shard, increment(b"k", delta, 0));
+        shard.run(put(b"k", before.as_bytes(), 0));
+        let reply = shard.run(increment(b"k", delta, 0));
         assert_eq!(reply.code(), expected.err().unwrap_or(Code::Ok), "{before:?} + {delta}");
         assert_eq!(reply.value.as_deref(), expected.ok().map(str::as_bytes), "{before:?} + {delta}");
         assert_eq!(shard.get("k").as_deref(), Some(expected.unwrap_or(before)), "{before:?} + {delta}");
@@ -50,20 +44,20 @@ fn ttl_of_an_increment_applies_only_when_it_creates_the_key() {
     let mut shard = Shard::new(KvLimits::default());
     for (wait_ms, value, ttl_ms) in [(0, "1", 100), (60, "2", 40), (39, "3", 1), (1, "1", 100)] {
         shard.cluster.now_ms += wait_ms;
-        let reply = write(&mut shard, increment(b"k", 1, 100));
+        let reply = shard.run(increment(b"k", 1, 100));
         assert_eq!((reply.value, reply.ttl_ms, reply.created), (Some(value.into()), ttl_ms, value == "1"));
     }
-    write(&mut shard, put(b"k", b"5", 0));
-    assert_eq!(write(&mut shard, increment(b"k", 1, 100)).ttl_ms, 0);
+    shard.run(put(b"k", b"5", 0));
+    assert_eq!(shard.run(increment(b"k", 1, 100)).ttl_ms, 0);
 }
 
 #[test]
 fn expire_sets_refreshes_and_clears_a_ttl_but_revives_no_key() {
     let mut shard = Shard::new(KvLimits::default());
-    assert_eq!(write(&mut shard, expire(b"k", 50)).code(), Code::NoKey);
-    let mut version = write(&mut shard, put(b"k", b"v", 0)).version;
+    assert_eq!(shard.run(expire(b"k", 50)).code(), Code::NoKey);
+    let mut version = shard.run(put(b"k", b"v", 0)).version;
     for new_ms in [50, 50, 0, 70] {
-        let reply = write(&mut shard, expire(b"k", new_ms));
+        let reply = shard.run(expire(b"k", new_ms));
         assert!(reply.version > std::mem::replace(&mut version, reply.version));
         shard.cluster.now_ms += 40;
         shard.cluster.settle();
@@ -71,25 +65,25 @@ fn expire_sets_refreshes_and_clears_a_ttl_but_revives_no_key() {
         assert_eq!(shard.get("k").as_deref(), Some("v"));
     }
     shard.cluster.now_ms += 30;
-    assert_eq!(write(&mut shard, expire(b"k", 0)).code(), Code::NoKey);
+    assert_eq!(shard.run(expire(b"k", 0)).code(), Code::NoKey);
     assert_eq!(shard.get("k"), None);
 }
 
 #[test]
 fn leader_that_distrusts_its_clock_starts_no_ttl() {
     let mut shard = Shard::new(KvLimits::default());
-    write(&mut shard, increment(b"k", 1, 500));
+    shard.run(increment(b"k", 1, 500));
     shard.cluster.has_trusted_clocks = false;
-    assert_eq!(write(&mut shard, expire(b"k", 50)).code(), Code::NotReady);
-    assert_eq!(write(&mut shard, increment(b"new", 1, 50)).code(), Code::NotReady);
-    assert_eq!(write(&mut shard, increment(b"k", 1, 50)).ttl_ms, 500);
-    assert_eq!(write(&mut shard, expire(b"k", 0)).code(), Code::Ok);
+    assert_eq!(shard.run(expire(b"k", 50)).code(), Code::NotReady);
+    assert_eq!(shard.run(increment(b"new", 1, 50)).code(), Code::NotReady);
+    assert_eq!(shard.run(increment(b"k", 1, 50)).ttl_ms, 500);
+    assert_eq!(shard.run(expire(b"k", 0)).code(), Code::Ok);
 }
 
 #[test]
 fn refused_increment_undoes_its_txn() {
     let mut shard = Shard::new(KvLimits::default());
-    let reply = write(&mut shard, atomic(vec![increment(b"k", i64::MAX, 0), increment(b"k", 1, 0)]));
+    let reply = shard.run(atomic(vec![increment(b"k", i64::MAX, 0), increment(b"k", 1, 0)]));
     assert_eq!((reply.code(), shard.get("k")), (Code::Overflow, None));
 }
 
@@ -100,9 +94,8 @@ fn retry_gets_the_first_value_and_ttl_after_a_move_and_a_restore() {
         let id = shard.cluster.fresh_id();
         let first = shard.write(id, op.clone());
         shard.cluster.now_ms += 100;
-        write(&mut shard, increment(b"k", 1, 0));
-        shard.start_move();
-        shard.cluster.settle();
+        shard.run(increment(b"k", 1, 0));
+        shard.complete_move();
         shard.dump_and_restore();
         assert_eq!(Reply { time_ms: first.time_ms, ..shard.write(id, op) }, first);
         assert_eq!((shard.get("k").as_deref(), ttl_ms(&mut shard)), (Some("8"), 800));

@@ -8,9 +8,9 @@ use flotilla_shardkv::api::txn::Condition;
 use flotilla_shardkv::api::{Code, Command, Op, Query, QueryResult, Reply, WriteId};
 use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
-use flotilla_shardkv_testkit::cluster::{atomic, expire, get, keep_alive, put};
+use flotilla_shardkv_testkit::cluster::{apply_entries, atomic, expire, get, keep_alive, put};
 use flotilla_types::shares::{Account, UNMETERED};
-use flotilla_types::{Engine, IndexedWriteBatch, Reader, ShardId, StateMachine};
+use flotilla_types::{Engine, Reader, ShardId};
 
 use crate::archive::{Backup, start};
 use crate::clock_reset::Shard;
@@ -175,19 +175,13 @@ fn fence_waits_until_the_continuous_backup_can_get_the_deferred_keep_alives() {
 fn apply_all(shard: &mut Shard, account: Account, ops: impl IntoIterator<Item = OpKind>) -> Vec<Code> {
     let id = shard.cluster.fresh_id();
     let now_ms = shard.cluster.now_ms;
-    let leader = &mut shard.serving().leader;
-    let view = leader.engine.view();
-    let mut rows = IndexedWriteBatch::new(&view);
-    let mut codes = Vec::new();
-    for (op, seq) in ops.into_iter().zip(1..) {
+    let write = |(op, seq)| {
         let op = Some(Op { kind: Some(op) });
-        let write = Write { id: Some(WriteId { seq, ..id }), op, now_ms, account, ..Write::default() };
-        let response = leader.kv.apply(&mut rows, Command { kind: Some(Kind::Write(write)) });
-        codes.push(response.expect("a response").reply.expect("a reply").code());
-    }
-    leader.kv.finish_batch(&mut rows);
-    leader.engine.write(rows.into_batch()).expect("a write");
-    codes
+        Kind::Write(Write { id: Some(WriteId { seq, ..id }), op, now_ms, account, ..Write::default() })
+    };
+    let entry = ops.into_iter().zip(1..).map(write).collect();
+    let leader = &mut shard.serving().leader;
+    apply_entries(&mut leader.kv, &leader.engine, vec![entry]).iter().map(Reply::code).collect()
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use flotilla_shardkv::api::command::{Kind, Tick, Write};
 use flotilla_shardkv::api::op::Op;
 use flotilla_shardkv::api::{Code, Command, WriteId};
-use flotilla_shardkv::{Options, ShardKv};
+use flotilla_shardkv::{KvLimits, Options, ShardKv};
 use flotilla_shardkv_testkit::cluster;
 use flotilla_types::engine::{KvPairs, MemReader};
 use flotilla_types::{
@@ -62,6 +62,16 @@ fn apply_batch_traced(
     seen
 }
 
+// Returns a group that serves the only shard.
+fn serving_group(limits: KvLimits) -> (ShardKv, MemEngine) {
+    let options = Options { limits, ..Options::new(GroupId(1), ConfigNum(1), 1) };
+    let engine = MemEngine::default();
+    let mut kv = ShardKv::open(&options, &engine.view()).expect("an empty engine opens");
+    let config = ShardConfig { num: 1, shards: vec![1], cluster_version: 1 };
+    apply_batch(&mut kv, &engine, std::iter::once(Kind::Reconfigure(config)));
+    (kv, engine)
+}
+
 // Returns one write from each of a hundred new clients.
 fn writes(batch: u64) -> impl Iterator<Item = Kind> {
     (batch * 100..batch * 100 + 100).map(move |client| {
@@ -75,12 +85,7 @@ fn writes(batch: u64) -> impl Iterator<Item = Kind> {
 
 #[test]
 fn rows_read_per_write_stay_bounded() {
-    let mut options = Options::new(GroupId(1), ConfigNum(1), 1);
-    options.limits.session_rows_max = 3_000;
-    let engine = MemEngine::default();
-    let mut kv = ShardKv::open(&options, &engine.view()).expect("an empty engine opens");
-    let config = ShardConfig { num: 1, shards: vec![1], cluster_version: 1 };
-    apply_batch(&mut kv, &engine, std::iter::once(Kind::Reconfigure(config)));
+    let (mut kv, engine) = serving_group(KvLimits { session_rows_max: 3_000, ..KvLimits::default() });
     let early: u64 = (0..10).map(|index| apply_batch(&mut kv, &engine, writes(index))).sum();
     let _between: u64 = (10..190).map(|index| apply_batch(&mut kv, &engine, writes(index))).sum();
     let late: u64 = (190..200).map(|index| apply_batch(&mut kv, &engine, writes(index))).sum();
@@ -90,15 +95,7 @@ fn rows_read_per_write_stay_bounded() {
 
 #[test]
 fn expiry_scan_resumes_after_removed_keys() {
-    let mut options = Options::new(GroupId(1), ConfigNum(1), 1);
-    options.limits.expire_keys_max = 2;
-    let engine = MemEngine::default();
-    let mut kv = ShardKv::open(&options, &engine.view()).expect("an empty engine opens");
-    apply_batch(
-        &mut kv,
-        &engine,
-        std::iter::once(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1], cluster_version: 1 })),
-    );
+    let (mut kv, engine) = serving_group(KvLimits { expire_keys_max: 2, ..KvLimits::default() });
     let expiring = (1..=6u8).map(|key| {
         let id = Some(WriteId { client: key.into(), lane: 0, seq: 1, issued_at_ms: 1_000_000 });
         let op = Some(Op { kind: Some(cluster::put(&[key], b"value", 100 + u64::from(key))) });

@@ -1,11 +1,11 @@
 //! A recovery interrupts a move at each of its steps, and gives the shard to either side.
 
+use flotilla_shardkv::KvLimits;
 use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::recovery::{Pause, RecoveryStep, Reset, StepKind};
 use flotilla_shardkv::api::{Code, ShardPhase};
-use flotilla_shardkv::{Action, KvLimits};
 use flotilla_shardkv_testkit::cluster::put;
-use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine};
+use flotilla_types::{GroupId, ShardConfig, ShardId, StateMachine};
 
 use crate::clock_reset::Shard;
 
@@ -23,13 +23,9 @@ fn commit(shard: &mut Shard, gid: u64, recovery: u64, kind: StepKind) -> Code {
 fn moving_shard(steps: usize) -> Shard {
     let mut shard = Shard::new(KvLimits::default());
     for key in 0..KEYS {
-        let id = shard.cluster.fresh_id();
-        shard.write(id, put(key.to_string().as_bytes(), &[b'v'; 40], 0));
+        shard.run(put(key.to_string().as_bytes(), &[b'v'; 40], 0));
     }
-    shard.start_move();
-    for gid in [GroupId(1), GroupId(2)] {
-        shard.cluster.step(gid, &Action::FetchConfig { num: ConfigNum(2) });
-    }
+    shard.begin_copy();
     for _ in 0..steps {
         let action = shard.cluster.groups[1].leader.kv.actions().remove(0);
         shard.cluster.step(GroupId(2), &action);
@@ -71,15 +67,13 @@ fn chosen_copy_serves_alone_whatever_step_the_move_was_at() {
         assert_eq!(shard.write(old_id, put(b"k", b"", 0)).code(), Code::SessionExpired);
 
         // The shard moves on like any other, with the keys that the chosen copy had.
-        shard.cluster.configs.push(ShardConfig { num: RECOVERY, shards: vec![holder], cluster_version: 1 });
+        assert_eq!(shard.cluster.publish_config(vec![holder]).get(), RECOVERY);
         shard.cluster.now_ms += 1;
-        shard.start_move();
-        shard.cluster.settle();
+        shard.complete_move();
         let kept = paused[holder as usize - 1].copies.first();
         let found = (0..KEYS).filter(|key| shard.get(&key.to_string()).is_some()).count() as u64;
         assert_eq!(found, kept.map_or(0, |copy| copy.keys), "after {steps} steps, in group {holder}");
-        let id = shard.cluster.fresh_id();
-        assert_eq!(shard.write(id, put(b"k", b"", 0)).version, VERSION_FLOOR + 1);
+        assert_eq!(shard.run(put(b"k", b"", 0)).version, VERSION_FLOOR + 1);
         kinds.insert(kept.map(|copy| (copy.complete, copy.keys == KEYS)));
     }
     for kind in [None, Some((false, false)), Some((true, true))] {

@@ -25,7 +25,7 @@ pub const PUBLISH: Kind =
 pub fn new_cluster(shards: u32, groups: u64) -> TestCluster {
     let mut cluster = TestCluster::new(shards);
     let owners = (0..u64::from(shards)).map(|shard| shard % groups + 1).collect();
-    cluster.configs.push(ShardConfig { num: 1, shards: owners, cluster_version: 1 });
+    cluster.publish_config(owners);
     for gid in 1..=groups {
         let mut group = Group::new(Options::new(GroupId(gid), ConfigNum(1), shards));
         group.commit(Kind::Reconfigure(cluster.configs[1].clone()));

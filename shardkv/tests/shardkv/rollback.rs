@@ -8,7 +8,7 @@ use flotilla_shardkv::Options;
 use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::{Code, Reply, ShardPhase};
 use flotilla_shardkv_testkit::cluster::{Group, TestCluster, delete, put, to_bytes};
-use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine};
+use flotilla_types::{ConfigNum, GroupId, ShardId, StateMachine};
 
 const SOURCE: GroupId = GroupId(1);
 const TARGET: GroupId = GroupId(2);
@@ -18,8 +18,8 @@ const KEY: &[u8] = b"key";
 /// Returns a cluster whose configs 1 to 3 assign the shard to the source, the target and the source again.
 fn round_trip_cluster() -> TestCluster {
     let mut cluster = TestCluster::new(1);
-    for (num, gid) in (1..).zip([SOURCE, TARGET, SOURCE]) {
-        cluster.configs.push(ShardConfig { num, shards: vec![gid.get()], cluster_version: 1 });
+    for gid in [SOURCE, TARGET, SOURCE] {
+        cluster.publish_config(vec![gid.get()]);
     }
     for gid in [SOURCE, TARGET] {
         cluster.groups.push(Group::new(Options::new(gid, ConfigNum(1), 1)));
@@ -69,7 +69,7 @@ fn assert_shard_returns(crash: CrashPoint) {
         assert!(cluster.step(TARGET, &rest), "the final chunk must be installed");
         write(&mut cluster, TARGET, b"after");
     } else {
-        drop(cluster.execute(TARGET, &rest));
+        drop(cluster.execute(&rest));
     }
 
     // While the target is down, the source adopts config 3. It must not roll back the sealed move.
@@ -111,7 +111,7 @@ fn change_log_entries_of_rolled_back_moves_do_not_pile_up() {
     // move.
     for deletes in 0..8 {
         let mut cluster = round_trip_cluster();
-        cluster.configs.push(ShardConfig { num: 4, shards: vec![TARGET.get()], cluster_version: 1 });
+        cluster.publish_config(vec![TARGET.get()]);
         reconfigure(&mut cluster, 1);
         write(&mut cluster, SOURCE, b"before");
         for step in 0..3 {

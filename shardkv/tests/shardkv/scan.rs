@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 
 use flotilla_shardkv::api::command::{Kind, Tick, Write};
 use flotilla_shardkv::api::op::Op;
-use flotilla_shardkv::api::{Code, Command, Query, QueryResult, ScanPage, ScanQuery, WriteId};
+use flotilla_shardkv::api::{Code, Query, QueryResult, ScanPage, ScanQuery, WriteId};
 use flotilla_shardkv::{Options, ShardKv};
-use flotilla_shardkv_testkit::cluster::put;
+use flotilla_shardkv_testkit::cluster::{apply_entries, put};
 use flotilla_types::engine::{KvPairs, MemReader};
 use flotilla_types::{
-    Bytes, ConfigNum, Engine, EngineError, GroupId, IndexedWriteBatch, MemEngine, PerformanceHints, Reader,
-    ShardConfig, ShardId, StateMachine, shard_of_key,
+    Bytes, ConfigNum, Engine, EngineError, GroupId, MemEngine, PerformanceHints, Reader, ShardConfig,
+    ShardId, StateMachine, shard_of_key,
 };
 use proptest::prelude::*;
 
@@ -56,16 +56,7 @@ impl Group {
     }
 
     fn apply(&mut self, kind: Kind) -> Code {
-        let view = self.engine.view();
-        let mut writes = IndexedWriteBatch::new(&view);
-        writes.begin_entry();
-        let response =
-            self.kv.apply(&mut writes, Command { kind: Some(kind) }).expect("MemEngine is infallible");
-        self.kv.finish_batch(&mut writes);
-        let batch = writes.into_batch();
-        drop(view);
-        self.engine.write(batch).expect("MemEngine is infallible");
-        response.reply.expect("a reply").code()
+        apply_entries(&mut self.kv, &self.engine, vec![vec![kind]])[0].code()
     }
 
     /// Returns whether the group serves the key.

@@ -4,8 +4,6 @@ use std::collections::BTreeSet;
 
 use flotilla_shardkv::KvLimits;
 use flotilla_shardkv::api::Code;
-use flotilla_shardkv::api::command::Kind;
-use flotilla_shardkv::api::freeze::Freeze;
 use flotilla_shardkv::api::op::{CompareAndSet, Expected, Kind as OpKind};
 use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv::values::SessionRow;
@@ -64,13 +62,11 @@ fn reuse_is_refused_after_restart_move_restore_and_during_a_freeze() {
     };
     shard.serving().leader = shard.serving().leader.clone_from_rows();
     check(&mut shard, "after a snapshot");
-    shard.start_move();
-    shard.cluster.settle();
+    shard.complete_move();
     check(&mut shard, "after a move");
     shard.dump_and_restore();
     check(&mut shard, "after a restore");
-    let freeze = Freeze { freeze: 1, config: 1, lease_ms: 1, ..Freeze::default() };
-    assert_eq!(shard.serving().commit(Kind::Freeze(freeze)).code(), Code::Ok);
+    shard.freeze();
     check(&mut shard, "during a freeze");
 }
 
@@ -79,8 +75,7 @@ fn reuse_is_refused_after_restart_move_restore_and_during_a_freeze() {
 fn fingerprints_are_stable() {
     let mut shard = Shard::new(KvLimits::default());
     for op in operations() {
-        let id = shard.cluster.fresh_id();
-        shard.write(id, op);
+        shard.run(op);
     }
     let rows = invariants::rows(&shard.serving().leader, b"", b"").into_iter();
     let sessions = rows.filter(|(key, _)| matches!(RowKey::decode(key), Some(RowKey::Session { .. })));

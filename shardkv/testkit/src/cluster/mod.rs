@@ -16,7 +16,7 @@ use flotilla_shardkv::api::{
 };
 use flotilla_shardkv::{Action, Options, Outcome, ShardKv};
 use flotilla_types::{
-    Engine, GroupId, IndexedWriteBatch, MemEngine, PerformanceHints, Reader, ShardConfig, ShardId,
+    ConfigNum, Engine, GroupId, IndexedWriteBatch, MemEngine, PerformanceHints, Reader, ShardConfig, ShardId,
     StateMachine, Wire, WriteBatch, shard_of_key,
 };
 
@@ -146,6 +146,27 @@ impl Replica {
     }
 }
 
+/// Applies log entries as one apply batch, and returns the replies. It checks no invariant and sideloads
+/// nothing, so it suits the tests that apply thousands of commands.
+pub fn apply_entries(kv: &mut ShardKv, engine: &MemEngine, entries: Vec<Vec<Kind>>) -> Vec<Reply> {
+    let view = engine.view();
+    let mut writes = IndexedWriteBatch::new(&view);
+    let mut replies = Vec::new();
+    for entry in entries {
+        writes.begin_entry();
+        for kind in entry {
+            let response = kv.apply(&mut writes, Command { kind: Some(kind) });
+            replies
+                .push(response.expect("MemEngine is infallible").reply.expect("every response has a reply"));
+        }
+    }
+    kv.finish_batch(&mut writes);
+    let batch = writes.into_batch();
+    drop(view);
+    engine.write(batch).expect("MemEngine is infallible");
+    replies
+}
+
 /// A group of two replicas. The follower restarts before each command, which exposes state that is not
 /// stored.
 pub struct Group {
@@ -261,6 +282,13 @@ impl TestCluster {
         }
     }
 
+    /// Publishes the next config at the controller, and returns its number.
+    pub fn publish_config(&mut self, owners: Vec<u64>) -> ConfigNum {
+        let num = self.configs.len() as u64;
+        self.configs.push(ShardConfig { num, shards: owners, cluster_version: 1 });
+        ConfigNum(num)
+    }
+
     pub fn group(&mut self, gid: GroupId) -> Option<&mut Group> {
         self.groups.iter_mut().find(|group| group.leader.kv.gid() == gid)
     }
@@ -345,7 +373,7 @@ impl TestCluster {
     }
 
     /// Performs one action of a group, without committing its outcome.
-    pub fn execute(&mut self, gid: GroupId, action: &Action) -> Outcome {
+    pub fn execute(&mut self, action: &Action) -> Outcome {
         match action {
             Action::FetchConfig { num } => Outcome::Config(self.configs.get(num.get() as usize).cloned()),
             Action::Pull { from, .. } => Outcome::Transfer(self.serve_transfer(*from, action)),
@@ -356,10 +384,7 @@ impl TestCluster {
                 if reply.is_outcome() { Outcome::SourceDeleted } else { Outcome::Nothing }
             }
             Action::Report { .. } => Outcome::Reported,
-            Action::Expire { .. } => {
-                let _ = gid;
-                Outcome::Now(self.now_ms)
-            }
+            Action::Expire { .. } => Outcome::Now(self.now_ms),
             // Tests expire leases, finish restores and resolve transactions explicitly.
             Action::AwaitFreezeExpiry { .. } | Action::AwaitRestore { .. } | Action::ResolveTxns => {
                 Outcome::Nothing
@@ -369,7 +394,7 @@ impl TestCluster {
 
     /// Performs one action and commits its outcome. Returns whether a command was committed.
     pub fn step(&mut self, gid: GroupId, action: &Action) -> bool {
-        let outcome = self.execute(gid, action);
+        let outcome = self.execute(action);
         let group = self.group(gid).expect("the group exists");
         match group.leader.kv.resolve(action, outcome) {
             Some(command) => {

@@ -12,7 +12,7 @@ use flotilla_shardkv::api::{
     Code, IdempotencyKey, LockMode, Query, QueryResult, ScanQuery, ShardPhase, TransferReply, WriteId,
 };
 use flotilla_shardkv::{Action, Options};
-use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine, shard_of_key};
+use flotilla_types::{ConfigNum, GroupId, ShardId, StateMachine, shard_of_key};
 
 use crate::cluster;
 use crate::cluster::model::{IDEMPOTENCY_RETENTION_MS, ModelReply, ShardModel, is_read};
@@ -68,7 +68,7 @@ impl ScheduleRunner {
             options.limits.idempotency_retention_ms = IDEMPOTENCY_RETENTION_MS;
             cluster.groups.push(Group::new(options));
         }
-        cluster.configs.push(ShardConfig { num: 1, shards: vec![1, 2], cluster_version: 1 });
+        cluster.publish_config(vec![1, 2]);
         Self {
             cluster,
             models: vec![ShardModel::default(); SHARDS as usize],
@@ -122,10 +122,7 @@ impl ScheduleRunner {
             Step::Retry { client, gid, age } => self.send(client, gid, age),
             Step::Read { gid, key } => self.read(gid, KEYS[key]),
             Step::AdvanceTime { ms } => self.cluster.now_ms += ms,
-            Step::Config { owners } => {
-                let num = self.cluster.configs.len() as u64;
-                self.cluster.configs.push(ShardConfig { num, shards: owners, cluster_version: 1 });
-            }
+            Step::Config { owners } => _ = self.cluster.publish_config(owners),
             Step::Reconfigure { gid: 0 } => (1..=GROUPS).for_each(|gid| self.step(Step::Reconfigure { gid })),
             Step::Reconfigure { gid } => {
                 let num = self.group(gid).leader.kv.config().next().get() as usize;

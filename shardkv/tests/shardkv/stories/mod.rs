@@ -24,7 +24,7 @@ use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
 use flotilla_shardkv::{Action, Options};
 use flotilla_shardkv_testkit::cluster::{self, ChunkInFlight, Group, TestCluster, invariants};
 use flotilla_shardkv_testkit::steps::txn_of;
-use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine};
+use flotilla_types::{ConfigNum, GroupId, ShardId, StateMachine};
 use goldenscript::Context;
 
 test_each_file::test_each_path! { in "./shardkv/tests/stories" => run_story }
@@ -66,11 +66,7 @@ impl goldenscript::Runner for StoryRunner {
             }
             Command::Config(num, owners) => {
                 assert_eq!(*num, self.cluster.configs.len() as u64, "configs must be numbered consecutively");
-                self.cluster.configs.push(ShardConfig {
-                    num: *num,
-                    shards: owners.clone(),
-                    cluster_version: 1,
-                });
+                self.cluster.publish_config(owners.clone());
             }
             Command::Time(now_ms) => self.cluster.now_ms = 1_000_000 + now_ms,
             Command::TrustClocks(answer) => self.cluster.has_trusted_clocks = answer == "yes",

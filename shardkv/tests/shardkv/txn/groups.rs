@@ -14,11 +14,6 @@ impl Fixture {
         fixture
     }
 
-    fn move_to(&mut self, owners: [u64; 3]) {
-        self.assign(owners);
-        self.cluster.settle();
-    }
-
     /// Sends one `Prepare` for shards 0 and 1 to group 1, and keeps its votes.
     fn prepare_both(&mut self, attempt: &mut Attempt) -> Code {
         let part = Txn::join(attempt.txn.split(SHARDS).into_values().take(2));

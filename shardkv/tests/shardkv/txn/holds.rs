@@ -30,9 +30,7 @@ impl Fixture {
     /// Returns a shard 0 in which `A` and `A2` are held and due, while `A3` has expired and been removed.
     fn with_hold() -> Self {
         let mut fixture = Self::with_watched_shard();
-        for key in [A, A2, A3] {
-            fixture.write(put(key, b"v", TTL_MS));
-        }
+        fixture.put_expiring(&[A, A2, A3]);
         fixture.hold(HOLDER, 0, &[A, A2]);
         fixture.cluster.now_ms += TTL_MS;
         assert_eq!(fixture.sweep(), 2);
@@ -42,9 +40,7 @@ impl Fixture {
     /// Returns a shard 0 in which `A` and `A2` became due during a freeze that has just ended.
     fn after_thaw() -> Self {
         let mut fixture = Self::new();
-        for key in [A, A2] {
-            fixture.write(put(key, b"v", TTL_MS));
-        }
+        fixture.put_expiring(&[A, A2]);
         let now_ms = fixture.cluster.now_ms;
         let group = fixture.serving(0);
         let config = group.leader.kv.config().get();
@@ -54,6 +50,12 @@ impl Fixture {
         group.commit(Kind::Thaw(Thaw { freeze: 1, now_ms }));
         fixture.cluster.now_ms = now_ms;
         fixture
+    }
+
+    fn put_expiring(&mut self, keys: &[&[u8]]) {
+        for key in keys {
+            self.write(put(key, b"v", TTL_MS));
+        }
     }
 
     fn hold(&mut self, holder: u64, account: u64, keys: &[&[u8]]) {
@@ -137,8 +139,7 @@ fn hold_ends_with_a_new_attempt_a_freeze_a_move_or_its_age() {
         |fixture| fixture.hold(HOLDER, 0, &[A, A2]),
         |fixture| fixture.freeze(1),
         |fixture| {
-            fixture.assign([2, 2, 3]);
-            fixture.cluster.settle();
+            fixture.move_to([2, 2, 3]);
         },
         |fixture| {
             fixture.cluster.now_ms += 10_000;
@@ -167,9 +168,7 @@ fn intent_applies_its_vote_after_the_hold_has_ended() {
 #[test]
 fn user_with_too_many_holds_leaves_capacity_for_another() {
     let mut fixture = Fixture::with_watched_shard();
-    for key in [A, A2] {
-        fixture.write(put(key, b"v", TTL_MS));
-    }
+    fixture.put_expiring(&[A, A2]);
     (100..220).for_each(|holder| fixture.hold(holder, 1, &[A3]));
     fixture.hold(1, 1, &[A]);
     fixture.hold(2, 2, &[A2]);
@@ -211,9 +210,7 @@ fn commit_is_refused_if_a_common_deadline_has_passed_since_the_vote() {
     ];
     for change in changes {
         let mut fixture = Fixture::new();
-        for key in [A, P] {
-            fixture.write(put(key, b"v", TTL_MS));
-        }
+        fixture.put_expiring(&[A, P]);
         fixture.cluster.now_ms += TTL_MS;
         change(&mut fixture);
         let both = ops(vec![get(A), get(P), put(A2, b"v", 0)]);
@@ -363,9 +360,7 @@ fn renewal_after_the_grace_period_finds_its_key_expired() {
 #[test]
 fn frozen_key_is_readable_except_together_with_an_expired_twin() {
     let mut fixture = Fixture::new();
-    for key in [A, P] {
-        fixture.write(put(key, b"v", TTL_MS));
-    }
+    fixture.put_expiring(&[A, P]);
     fixture.freeze(1);
     fixture.cluster.now_ms += TTL_MS;
     assert_eq!([A, P].map(|key| fixture.value(key)), ["v", "-"]);
@@ -384,9 +379,7 @@ fn frozen_key_is_readable_with_an_old_row_however_many_others_have_expired() {
     fixture.expire_many_keys();
     fixture.write(put(A, b"old", 0));
     fixture.cluster.now_ms += 20_000;
-    for key in [A2, P] {
-        fixture.write(put(key, b"v", TTL_MS));
-    }
+    fixture.put_expiring(&[A2, P]);
     fixture.write(put(A3, b"old", 10 * TTL_MS));
     fixture.freeze(3);
     fixture.expire_many_keys();
@@ -397,9 +390,7 @@ fn frozen_key_is_readable_with_an_old_row_however_many_others_have_expired() {
 #[test]
 fn row_with_which_an_intent_replaces_an_expired_one_does_not_count_as_old() {
     let mut fixture = Fixture::new();
-    for key in [A, A2, P] {
-        fixture.write(put(key, b"v", TTL_MS));
-    }
+    fixture.put_expiring(&[A, A2, P]);
     fixture.freeze(3);
     fixture.cluster.now_ms += TTL_MS;
     fixture.committed(ops(vec![put(A, b"new", 0), put(B, b"", 0)]));
@@ -412,9 +403,7 @@ fn row_with_which_an_intent_replaces_an_expired_one_does_not_count_as_old() {
 fn put_whose_result_is_ignored_does_not_observe_an_expiry() {
     for (op, code) in [(put(A, b"new", 0), Code::Ok), (get(A), Code::Overloaded)] {
         let mut fixture = Fixture::new();
-        for key in [A, P] {
-            fixture.write(put(key, b"v", TTL_MS));
-        }
+        fixture.put_expiring(&[A, P]);
         let write = Txn { ignores_created: true, ..ops(vec![op, put(A, b"last", 0), get(P)]) };
         let attempt = fixture.prepared(write);
         fixture.cluster.now_ms += TTL_MS;

@@ -91,8 +91,7 @@ fn move_does_not_hide_a_change_of_a_database() {
     assert!(!fixture.track(&[&database_prefix(1)], 1));
     let check = fixture.if_same_keys_in(&[1], Vec::new());
     fixture.write(put(&database_key(1, &to_bytes(A)), b"", 0));
-    fixture.assign([2, 2, 3]);
-    fixture.cluster.settle();
+    fixture.move_to([2, 2, 3]);
     assert_eq!(fixture.write(OpKind::Txn(check)).code(), Code::CompareFailed);
 }
 
@@ -145,8 +144,7 @@ fn comparison_keeps_all_writes_out_of_the_database_until_it_finishes() {
     let mut fixture = Fixture::new();
     fixture.write(put(A, b"a", 0));
     let flush = fixture.if_same_keys(vec![delete(A), delete(P)]);
-    fixture.assign([2, 2, 3]);
-    fixture.cluster.settle();
+    fixture.move_to([2, 2, 3]);
     let attempt = fixture.prepared(flush);
     assert_eq!(fixture.write(put(A2, b"", 0)).code(), Code::KeyLocked);
     assert_eq!(fixture.try_prepare(ops(vec![put(A2, b"", 0), get(P2)])), Code::KeyLocked);
@@ -168,8 +166,7 @@ fn tracked_prefixes_ignore_other_keys_across_a_move_until_their_lease_ends() {
     assert!(fixture.track(prefixes, 1));
     assert!(!fixture.track(prefixes, 1));
     fixture.write(delete(A3));
-    fixture.assign([2, 2, 3]);
-    fixture.cluster.settle();
+    fixture.move_to([2, 2, 3]);
     fixture.cluster.now_ms += 15_000;
     assert!(fixture.track(prefixes, 1));
     assert_eq!(fixture.key_set_of(prefixes).version, version);

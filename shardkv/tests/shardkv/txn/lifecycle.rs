@@ -30,7 +30,7 @@ impl Fixture {
         while self.group(1).leader.kv.phase(ShardId(0)) != ShardPhase::Sealed {
             let action = self.cluster.pull_action(GroupId(2), ShardId(0)).expect("the shard is moving");
             if matches!(action, Action::Pull { seal: true, .. }) {
-                self.cluster.execute(GroupId(2), &action);
+                self.cluster.execute(&action);
             } else {
                 self.pull(2, 0);
             }
@@ -83,8 +83,7 @@ fn intents_decisions_numbers_and_epochs_move_with_their_shards() {
     fixture.committed(append_to_all("x"));
     let voted = fixture.prepared(ops(vec![put(A3, b"voted", 0), get(P2)]));
     for owners in [[2, 3, 1], [1, 2, 3]] {
-        fixture.assign(owners);
-        fixture.cluster.settle();
+        fixture.move_to(owners);
         fixture.cluster.groups.iter_mut().for_each(|group| _ = group.leader.collect_garbage());
         assert_eq!(fixture.write(put(A, b"", 0)).code(), Code::KeyLocked);
         assert_eq!(fixture.cluster.commit_attempt(&fenced).0.code(), Code::OutDated);
@@ -144,8 +143,7 @@ fn source_keeps_its_intents_when_a_move_is_rolled_back() {
     fixture.assign([2, 2, 3]);
     fixture.committed(append_to_all("x"));
     assert!(fixture.pull(2, 0));
-    fixture.assign([1, 2, 3]);
-    fixture.cluster.settle();
+    fixture.move_to([1, 2, 3]);
     assert_eq!(fixture.group(1).leader.kv.open_intents().count(), 1);
     fixture.cluster.resolve_txns();
     assert_eq!(fixture.values(), ["x"; 3]);

@@ -149,8 +149,7 @@ fn page_ends_before_a_locked_key_of_any_of_its_shards() {
     }
     fixture.committed(ops(vec![get(A), put(B, b"", 0), get(P)]));
     assert_eq!(fixture.scan(b"", b"", LockMode::Wait), page(&[A, A3], None), "the page omits shard 1");
-    fixture.assign([1, 1, 3]);
-    fixture.cluster.settle();
+    fixture.move_to([1, 1, 3]);
 
     assert_eq!(fixture.scan(b"", b"", LockMode::Wait), page(&[A, A3, before_b], Some(B)), "B has no row yet");
     assert_eq!(fixture.scan(b"", B, LockMode::Wait), page(&[A, A3, before_b], None));
@@ -247,8 +246,7 @@ fn second_round_notices_a_key_that_came_and_went() {
         assert!(!fixture.is_unchanged(&absent), "{index}");
         remove(&mut fixture);
         assert!(!fixture.is_unchanged(&absent), "{index}");
-        fixture.assign([2, 2, 3]);
-        fixture.cluster.settle();
+        fixture.move_to([2, 2, 3]);
         assert!(!fixture.is_unchanged(&absent), "{index}: after a move");
         let again = fixture.vote(ops(vec![get(A)]));
         assert!(fixture.is_unchanged(&again), "{index}");
@@ -272,8 +270,7 @@ fn few_other_removals_do_not_fail_a_comparison_and_many_do_not_hide_one() {
     fixture.write(delete(A2));
     for owner in [1, 2, 1] {
         fixture.create_and_delete(15);
-        fixture.assign([owner, 2, 3]);
-        fixture.cluster.settle();
+        fixture.move_to([owner, 2, 3]);
         assert_eq!([&untouched, &removed].map(|vote| fixture.is_unchanged(vote)), [true, false]);
     }
     fixture.create_and_delete(16);

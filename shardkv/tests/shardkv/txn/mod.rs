@@ -17,7 +17,7 @@ use flotilla_shardkv::api::{Code, LockMode, Query, QueryResult, Reply, ShardStat
 use flotilla_shardkv::{Action, KvLimits, Options};
 use flotilla_shardkv_testkit::cluster::txn::{Attempt, txn};
 use flotilla_shardkv_testkit::cluster::{Group, TestCluster, append, delete, to_bytes};
-use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, shard_of_key};
+use flotilla_types::{ConfigNum, GroupId, ShardId, shard_of_key};
 
 const SHARDS: u32 = 3;
 /// Keys of shard 0, in ascending order.
@@ -46,18 +46,22 @@ impl Fixture {
         let group = |gid| Group::new(Options { limits, ..Options::new(GroupId(gid), ConfigNum(1), SHARDS) });
         cluster.groups.extend([1, 2, 3].map(group));
         let mut fixture = Self { cluster };
-        fixture.assign([1, 2, 3]);
-        fixture.cluster.settle();
+        fixture.move_to([1, 2, 3]);
         fixture
     }
 
     /// Lets all groups adopt a config with these owners, which starts the moves.
     fn assign(&mut self, owners: [u64; 3]) {
-        let num = self.cluster.configs.len() as u64;
-        self.cluster.configs.push(ShardConfig { num, shards: owners.into(), cluster_version: 1 });
+        let num = self.cluster.publish_config(owners.into());
         for gid in [1, 2, 3] {
-            self.cluster.step(GroupId(gid), &Action::FetchConfig { num: ConfigNum(num) });
+            self.cluster.step(GroupId(gid), &Action::FetchConfig { num });
         }
+    }
+
+    /// Moves the shards to these owners.
+    fn move_to(&mut self, owners: [u64; 3]) {
+        self.assign(owners);
+        self.cluster.settle();
     }
 
     fn group(&mut self, gid: u64) -> &mut Group {
