@@ -7,8 +7,11 @@ pub mod recording;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_shardctrler::api::command::{Bootstrap, Command, Kind, Register};
+use flotilla_shardctrler::api::command::{Bootstrap, Command, Join, Kind, NewGroup, Register, Report};
 use flotilla_shardctrler::api::{GroupState, Registry, Replica};
+use flotilla_shardctrler::migration::limits::JOBS_MAX;
+use flotilla_shardctrler::migration::tasks::owner_tasks;
+use flotilla_shardctrler::migration::{JobState, Transition};
 use flotilla_shardctrler::{Code, ConfigLookup, Options, Query, QueryResult, Response, ShardCtrler};
 use flotilla_types::cluster_version::{FIRST, SECOND};
 use flotilla_types::{ConfigNum, Engine, IndexedWriteBatch, MemEngine, ShardConfig, StateMachine, Wire};
@@ -68,9 +71,36 @@ impl TestCtrler {
             {
                 *field = version;
             }
-            assert_eq!(ctrler.apply(kind).code(), Code::Ok);
+            ctrler.apply_ok(kind);
         }
         ctrler
+    }
+
+    /// Returns a controller at `version` with one node and one shard, which the settled group 1 owns.
+    pub fn with_one_group(version: u32) -> Self {
+        let mut ctrler = Self::bootstrapped_at(version, Options::default(), 1, 1);
+        ctrler.join_first_group(&[1]);
+        ctrler
+    }
+
+    /// Lets group 1 join on `nodes` in config 1, and settle that config.
+    pub fn join_first_group(&mut self, nodes: &[u64]) {
+        self.apply_ok(join(1, nodes));
+        let member = self.state_machine.registry().group(1).expect("the group has joined").replicas[0].member;
+        self.apply_ok(Kind::Report(Report { gid: 1, incarnation: 1, initialised: true, settled: 1, member }));
+    }
+
+    /// Registers `node` in `zone`.
+    pub fn add_node(&mut self, node: u64, zone: &str) {
+        let Kind::Register(request) = register(node, 100 + node) else { unreachable!() };
+        self.apply_ok(Kind::Register(Register { zone: zone.to_owned(), ..request }));
+    }
+
+    /// Like [`Self::apply`], but panics if the command is refused.
+    #[track_caller]
+    pub fn apply_ok(&mut self, kind: Kind) {
+        let response = self.apply(kind);
+        assert_eq!(response.code(), Code::Ok, "{}", response.message);
     }
 
     /// Applies a command without a request id or a timestamp.
@@ -306,6 +336,11 @@ pub fn bootstrap(shards: u32, controllers: u64) -> Kind {
     Kind::Bootstrap(Bootstrap { cluster: CLUSTER.into(), shards, controllers, id: 0, cluster_version: 1 })
 }
 
+/// Returns the command that lets group `gid` join on `nodes`.
+pub fn join(gid: u64, nodes: &[u64]) -> Kind {
+    Kind::Join(Join { groups: vec![NewGroup { gid, nodes: nodes.to_vec() }] })
+}
+
 /// Returns the command that registers `node` with `disk`.
 pub fn register(node: u64, disk: u64) -> Kind {
     Kind::Register(Register {
@@ -336,8 +371,7 @@ fn check_migrations(before: &ShardCtrler, after: &ShardCtrler, forced: bool) {
     for (id, old) in before.migrations().iter() {
         let Some(new) = after.migrations().get(id) else {
             // Only a forced removal may skip pending cleanup. Eviction may skip what nodes do on their own.
-            let is_evictable = before.migrations().len() >= flotilla_shardctrler::migration::limits::JOBS_MAX
-                && flotilla_shardctrler::migration::tasks::owner_tasks(old).is_empty();
+            let is_evictable = before.migrations().len() >= JOBS_MAX && owner_tasks(old).is_empty();
             let may_be_removed =
                 old.state().is_terminal() && (forced || is_evictable || !old.has_pending_work());
             assert!(may_be_removed, "migration {id} was removed while it had pending work");
@@ -346,8 +380,7 @@ fn check_migrations(before: &ShardCtrler, after: &ShardCtrler, forced: bool) {
         let old_state = old.state();
         let new_state = new.state();
         assert!(
-            old_state == new_state
-                || old_state.transition_to(new_state) == flotilla_shardctrler::migration::Transition::Forward,
+            old_state == new_state || old_state.transition_to(new_state) == Transition::Forward,
             "m{id}: {old_state} -> {new_state}"
         );
         assert!(
@@ -355,11 +388,7 @@ fn check_migrations(before: &ShardCtrler, after: &ShardCtrler, forced: bool) {
             "m{id}: progress or epoch decreased"
         );
         assert!(new.revision > old.revision || new == old, "m{id}: the job changed but its revision did not");
-        let is_aborted = matches!(
-            new_state,
-            flotilla_shardctrler::migration::JobState::Error
-                | flotilla_shardctrler::migration::JobState::Cancelled
-        );
+        let is_aborted = matches!(new_state, JobState::Error | JobState::Cancelled);
         let is_thawed = new.freeze.is_none_or(|freeze| freeze.ended_ms > 0);
         assert!(!is_aborted || is_thawed, "m{id} ended without a thaw");
     }

@@ -8,11 +8,12 @@ use flotilla_shardctrler::api::access::{
     ROLE_GRANTS_MAX, ROLES_MAX, Role, USER_ROLES_MAX, USER_TOKENS_MAX, USERS_MAX, User, UserRole, UserState,
     UserToken, format_token, hash_token, token_id,
 };
-use flotilla_shardctrler::api::command::{Command, Join, Kind, NewGroup, Report};
+use flotilla_shardctrler::api::command::{Command, Kind};
 use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
 use flotilla_shardctrler::api::{AccessRules, RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::{Code, Options, RECOVERY_STEP, Response, ShardCtrler};
 use flotilla_shardctrler_testkit::TestCtrler;
+use flotilla_types::cluster_version::FIRST;
 use flotilla_types::{Engine, IndexedWriteBatch, StateMachine};
 
 /// A controller with one settled group.
@@ -20,13 +21,7 @@ pub struct Cluster(pub TestCtrler);
 
 impl Cluster {
     pub fn new() -> Self {
-        let mut ctrler = TestCtrler::bootstrapped(Options::default(), 1, 1);
-        ctrler.apply(Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1] }] }));
-        let group = ctrler.state_machine.live_groups().next().expect("the group has joined");
-        let incarnation = group.incarnation;
-        let member = group.replicas[0].member;
-        ctrler.apply(Kind::Report(Report { gid: 1, incarnation, initialised: true, settled: 1, member }));
-        Self(ctrler)
+        Self(TestCtrler::with_one_group(FIRST))
     }
 
     /// Returns a cluster with the role `app` and its user `alice`, whose token is `a`.

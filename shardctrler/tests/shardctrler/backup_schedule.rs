@@ -9,10 +9,10 @@ use flotilla_cloud_migration::{
     BackupRecord, BackupSchedule, Backups, Command, FileMeta, FreezeAck, FreezeUntil, Job, JobFailure,
     JobOptions, JobState, JobTarget, limits,
 };
-use flotilla_shardctrler::api::command::{self, Join, NewGroup, Report};
+use flotilla_shardctrler::api::command;
 use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
 use flotilla_shardctrler::api::{RecoveredGroup, Recovery, RecoveryAction};
-use flotilla_shardctrler::{Code, Options, Response};
+use flotilla_shardctrler::{Code, Response};
 use flotilla_shardctrler_testkit::TestCtrler;
 use flotilla_types::cluster_version::{FIRST, SECOND};
 
@@ -54,15 +54,15 @@ impl Cluster {
     }
 
     pub fn at_version(cluster_version: u32, keep: u32) -> Self {
-        let mut ctrler = TestCtrler::bootstrapped_at(cluster_version, Options::default(), 1, 1);
-        ctrler.apply(command::Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1] }] }));
-        let group = ctrler.state_machine.live_groups().next().expect("the group has joined");
-        let incarnation = group.incarnation;
-        let member = group.replicas[0].member;
-        let report = Report { gid: 1, incarnation, initialised: true, settled: 1, member };
-        assert_eq!(ctrler.apply(command::Kind::Report(report)).code(), Code::Ok);
-        let mut cluster = Self { ctrler, now_ms: MIDNIGHT };
+        let mut cluster = Self { ctrler: TestCtrler::with_one_group(cluster_version), now_ms: MIDNIGHT };
         cluster.set(Some(hourly("s3://b/p/", keep)));
+        cluster
+    }
+
+    /// Like [`Self::new`], with a continuous backup.
+    fn continuous(keep: u32) -> Self {
+        let mut cluster = Self::new(keep);
+        cluster.set(Some(continuous(keep)));
         cluster
     }
 
@@ -341,8 +341,7 @@ fn invalid_schedules_are_refused() {
 
 #[test]
 fn backups_from_before_a_recovery_never_expire() {
-    let mut cluster = Cluster::new(1);
-    cluster.set(Some(continuous(1)));
+    let mut cluster = Cluster::continuous(1);
     cluster.record_point(0, (1, 0), 0);
     cluster.back_up_at(MIDNIGHT);
     cluster.back_up_at(MIDNIGHT + HOUR);
@@ -406,8 +405,7 @@ fn schedule_can_change_its_key_but_not_lose_it() {
 
 #[test]
 fn only_a_backup_that_starts_within_a_chain_becomes_its_base() {
-    let mut cluster = Cluster::new(9);
-    cluster.set(Some(continuous(9)));
+    let mut cluster = Cluster::continuous(9);
     assert_eq!(cluster.run_at(MIDNIGHT), None, "the backup waits for the chain");
     cluster.record_point(0, (1, 0), 0);
     let early = cluster.run_at(MIDNIGHT).expect("the chain has started");
@@ -431,8 +429,7 @@ fn only_a_backup_that_starts_within_a_chain_becomes_its_base() {
 
 #[test]
 fn bases_of_new_chains_expire_nothing_and_a_base_stays_until_the_next_is_restorable() {
-    let mut cluster = Cluster::new(1);
-    cluster.set(Some(continuous(1)));
+    let mut cluster = Cluster::continuous(1);
     for chain in 1..=3 {
         cluster.record_point(chain - 1, (chain, 0), 0);
         let base = cluster.back_up_at(MIDNIGHT + 15 * chain * MINUTE);
@@ -451,8 +448,7 @@ fn bases_of_new_chains_expire_nothing_and_a_base_stays_until_the_next_is_restora
 
 #[test]
 fn expired_backups_do_not_pile_up_while_points_fail() {
-    let mut cluster = Cluster::new(1);
-    cluster.set(Some(continuous(1)));
+    let mut cluster = Cluster::continuous(1);
     cluster.record_point(0, (1, 0), 0);
     let base = cluster.back_up_at(MIDNIGHT);
     cluster.record_point(1, (1, 1), base);
@@ -497,8 +493,7 @@ fn chain_outlives_other_options_but_not_its_key_or_its_schedule() {
 
 #[test]
 fn chain_that_keeps_breaking_gets_its_bases_ever_later() {
-    let mut cluster = Cluster::new(1);
-    cluster.set(Some(continuous(1)));
+    let mut cluster = Cluster::continuous(1);
     for (chain, seconds) in (1..).zip([0, 0, 0, 0, 10, 30, 70]) {
         cluster.record_point(chain - 1, (chain, 0), 0);
         let due_ms = MIDNIGHT + 1000 * seconds;
@@ -510,8 +505,7 @@ fn chain_that_keeps_breaking_gets_its_bases_ever_later() {
 #[test]
 fn id_of_a_chain_is_never_used_again() {
     for off in [None, Some(hourly("s3://b/p/", 1))] {
-        let mut cluster = Cluster::new(1);
-        cluster.set(Some(continuous(1)));
+        let mut cluster = Cluster::continuous(1);
         cluster.record_point(0, (1, 0), 0);
         cluster.back_up_at(MIDNIGHT);
         cluster.set(off);
@@ -524,8 +518,7 @@ fn id_of_a_chain_is_never_used_again() {
 
 #[test]
 fn withdrawn_base_and_its_points_stay_until_the_next_regular_backup() {
-    let mut cluster = Cluster::new(1);
-    cluster.set(Some(continuous(1)));
+    let mut cluster = Cluster::continuous(1);
     cluster.record_point(0, (1, 3), 0);
     let first = cluster.back_up_at(MIDNIGHT);
     cluster.record_point(1, (1, 7), first);
@@ -561,8 +554,7 @@ fn new_chain_gets_its_base_at_once_after_an_outage_of_the_target() {
     for (code, point, is_due) in
         [("target_io", (2, 0), true), ("target_io", (1, 1), true), ("no_space", (2, 0), false)]
     {
-        let mut cluster = Cluster::new(1);
-        cluster.set(Some(continuous(1)));
+        let mut cluster = Cluster::continuous(1);
         cluster.record_point(0, (1, 0), 0);
         let failed_check = Some(JobFailure { code: code.to_owned(), ..failure() });
         cluster.apply(0, Kind::RunSchedule(RunSchedule { failed_check }));

@@ -2,25 +2,21 @@
 
 use flotilla_cloud_migration::command::{Create, Empty, Kind as JobKind};
 use flotilla_cloud_migration::{Command as JobCommand, JobTarget};
-use flotilla_shardctrler::api::command::{Command, Join, Kind, Lock, NewGroup, ResetClock};
+use flotilla_shardctrler::api::command::{Command, Kind, Lock, ResetClock};
 use flotilla_shardctrler::{Code, Options, Response};
-use flotilla_shardctrler_testkit::TestCtrler;
+use flotilla_shardctrler_testkit::{TestCtrler, join};
 
 const DAY: u64 = 86_400_000;
 const NOW: u64 = 1000 * DAY;
 
 fn ctrler() -> TestCtrler {
     let mut ctrler = TestCtrler::bootstrapped(Options::default(), 4, 1);
-    assert_eq!(ctrler.apply(join(1)).code(), Code::Ok);
+    assert_eq!(ctrler.apply(join(1, &[1])).code(), Code::Ok);
     ctrler
 }
 
 fn apply(ctrler: &mut TestCtrler, request_id: u64, now_ms: u64, kind: Kind) -> Response {
     ctrler.apply_command(Command { request_id, now_ms, kind: Some(kind) })
-}
-
-fn join(gid: u64) -> Kind {
-    Kind::Join(Join { groups: vec![NewGroup { gid, nodes: vec![1] }] })
 }
 
 fn lock(holder: &str) -> Kind {
@@ -75,15 +71,15 @@ fn reset_to_an_unconfirmed_clock_is_refused() {
 #[test]
 fn request_id_of_another_command_is_refused_and_changes_nothing() {
     let ctrler = &mut ctrler();
-    let first = apply(ctrler, 7, NOW, join(2));
+    let first = apply(ctrler, 7, NOW, join(2, &[1]));
     ctrler.reopen();
     let digest = ctrler.digest();
-    for other in [join(3), lock("alice"), create()] {
+    for other in [join(3, &[1]), lock("alice"), create()] {
         let response = apply(ctrler, 7, NOW, other);
         assert_eq!(response.code(), Code::RequestIdReused, "{response:?}");
     }
     assert_eq!(ctrler.digest(), digest);
-    assert_eq!(apply(ctrler, 7, NOW + 1, join(2)), first);
+    assert_eq!(apply(ctrler, 7, NOW + 1, join(2, &[1])), first);
 }
 
 #[test]

@@ -6,8 +6,9 @@ use flotilla_cloud_migration::{BackupSchedule, ChangeCutoverRequest, JobState};
 use flotilla_shardctrler::Code;
 use flotilla_shardctrler::api::Recovery;
 use flotilla_shardctrler::api::access::Change;
-use flotilla_shardctrler::api::command::{self, Join, Lock, NewGroup};
+use flotilla_shardctrler::api::command::{self, Lock};
 use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
+use flotilla_shardctrler_testkit::join;
 use flotilla_types::cluster_version::SECOND;
 
 use crate::backup_schedule::{Cluster, hourly};
@@ -59,10 +60,6 @@ fn change(source: &mut Cluster, next: CutoverState, edit: impl Fn(&mut ChangeCut
         ChangeCutoverRequest { standby: "b".repeat(32), restore: 7, chain: 1, point: 9, ..request };
     edit(&mut request);
     source.try_apply(0, Kind::ChangeCutover(request)).code()
-}
-
-fn join() -> command::Kind {
-    command::Kind::Join(Join { groups: vec![NewGroup { gid: 2, nodes: vec![1] }] })
 }
 
 #[test]
@@ -124,7 +121,7 @@ fn fence_waits_for_the_thaw_of_a_backup() {
 #[test]
 fn fence_waits_for_shard_moves() {
     let mut source = source_in(Unspecified);
-    assert_eq!(apply(&mut source, join()), Code::Ok);
+    assert_eq!(apply(&mut source, join(2, &[1])), Code::Ok);
     assert_eq!([Preparing, Fencing].map(|next| change(&mut source, next, |_| {})), [Code::Ok, Code::Refused]);
 }
 
@@ -141,7 +138,7 @@ fn fenced_controller_refuses_what_the_standby_would_miss() {
         let lock = Lock { holder: "h".into(), ttl_ms: 1, ..Lock::default() };
         let codes = [
             source.try_apply(0, Kind::SetSchedule(SetSchedule { schedule: None })).code(),
-            apply(&mut source, join()),
+            apply(&mut source, join(2, &[1])),
             // A fenced cluster can still be backed up.
             apply(&mut source, command::Kind::Lock(lock)),
             apply(&mut source, command::Kind::Access(Change::DisableUser("ada".into()).into())),

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use flotilla_cloud_migration::command::{Create, Kind as JobKind};
 use flotilla_cloud_migration::{Command as JobCommand, JobTarget};
 use flotilla_shardctrler::api::command::{
-    AutoJoin, ChangeReplicas, Command, Configure, Drain, Join, Kind, Leave, NewGroup, Register, Report,
+    AutoJoin, ChangeReplicas, Command, Configure, Drain, Join, Kind, Leave, NewGroup, Report,
 };
 use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
 use flotilla_shardctrler::api::{ChangeCause, GroupState, RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::growth::{self, Availability, Growth};
 use flotilla_shardctrler::placement::{self, Health, Observations};
 use flotilla_shardctrler::{Code, Options};
-use flotilla_shardctrler_testkit::{TestCtrler, register};
+use flotilla_shardctrler_testkit::{TestCtrler, join};
 use flotilla_types::limits::GROUPS_MAX;
 
 /// A controller, and the nodes that its leader does not see as `Up`.
@@ -29,27 +29,16 @@ impl Cluster {
         cluster
     }
 
-    #[track_caller]
-    fn apply(&mut self, kind: Kind) {
-        let response = self.ctrler.apply(kind);
-        assert_eq!(response.code(), Code::Ok, "{}", response.message);
-    }
-
     fn configure(&mut self, value: u64) {
-        self.apply(Kind::Configure(Configure {
+        self.ctrler.apply_ok(Kind::Configure(Configure {
             name: "groups-per-node".into(),
             value: value.to_string(),
             force: false,
         }));
     }
 
-    fn add_node(&mut self, node: u64, zone: &str) {
-        let Kind::Register(request) = register(node, 100 + node) else { unreachable!() };
-        self.apply(Kind::Register(Register { zone: zone.to_owned(), ..request }));
-    }
-
     fn join(&mut self, gid: u64, nodes: &[u64]) {
-        self.apply(Kind::Join(Join { groups: vec![NewGroup { gid, nodes: nodes.to_vec() }] }));
+        self.ctrler.apply_ok(join(gid, nodes));
         self.settle();
     }
 
@@ -60,7 +49,13 @@ impl Cluster {
             let incarnation = group.incarnation;
             let member = group.replicas[0].member;
             let settled = state.latest_config().num;
-            self.apply(Kind::Report(Report { gid, incarnation, initialised: true, settled, member }));
+            self.ctrler.apply_ok(Kind::Report(Report {
+                gid,
+                incarnation,
+                initialised: true,
+                settled,
+                member,
+            }));
         }
     }
 
@@ -83,10 +78,15 @@ impl Cluster {
         Some(Kind::AutoJoin(AutoJoin { revision: self.ctrler.state_machine.registry().revision, join }))
     }
 
+    fn propose(&mut self) {
+        let proposal = self.proposal().expect("a proposal");
+        self.ctrler.apply_ok(proposal);
+    }
+
     /// Applies the scheduler's proposal, finishes the shard moves, and returns the gids of all groups.
     fn grow(&mut self) -> Vec<u64> {
         if let Some(proposal) = self.proposal() {
-            self.apply(proposal);
+            self.ctrler.apply_ok(proposal);
             self.settle();
         }
         assert!(self.proposal().is_none(), "one proposal reaches the target");
@@ -112,13 +112,13 @@ fn groups_follow_the_nodes_only_while_the_policy_is_on() {
     assert_eq!((cluster.assess(), cluster.grow()), (None, vec![]));
     cluster.configure(2);
     assert_eq!(cluster.grow(), [1, 2, 3, 4, 5, 6]);
-    cluster.add_node(4, "");
+    cluster.ctrler.add_node(4, "");
     cluster.assert_status("asks for 8 groups on 4 nodes, and the cluster has 6; the controller is about to");
     assert_eq!(cluster.grow().len(), 8);
     let registry = cluster.ctrler.state_machine.registry();
     assert!([7, 8].iter().all(|gid| registry.group(*gid).is_some_and(|group| group.has_replica_on(4))));
     cluster.configure(0);
-    cluster.add_node(5, "");
+    cluster.ctrler.add_node(5, "");
     assert_eq!(cluster.grow().len(), 8);
 }
 
@@ -126,10 +126,10 @@ fn groups_follow_the_nodes_only_while_the_policy_is_on() {
 fn nodes_that_are_down_or_drained_add_no_group_and_remove_none() {
     let mut cluster = Cluster::new(64, 3, 1);
     cluster.grow();
-    cluster.add_node(4, "");
-    cluster.add_node(5, "");
+    cluster.ctrler.add_node(4, "");
+    cluster.ctrler.add_node(5, "");
     cluster.unavailable = vec![(4, Availability::Down)];
-    cluster.apply(Kind::Drain(Drain { node: 5, undo: false, force: false }));
+    cluster.ctrler.apply_ok(Kind::Drain(Drain { node: 5, undo: false, force: false }));
     assert_eq!(cluster.grow(), [1, 2, 3]);
     for _ in 0..3 {
         cluster.unavailable.clear();
@@ -148,7 +148,7 @@ fn target_stops_at_one_group_per_shard_and_at_the_limit() {
     cluster.assert_status("4 groups on 3 nodes (one per shard, so more nodes get no more groups)");
 
     let mut cluster = Cluster::new(2048, 17, 64);
-    cluster.apply(cluster.proposal().expect("a proposal"));
+    cluster.propose();
     assert_eq!(cluster.ctrler.live_groups().len(), GROUPS_MAX);
     cluster.assert_waits("(the limit, so more nodes get no more groups), and the cluster has 1024");
 }
@@ -156,11 +156,11 @@ fn target_stops_at_one_group_per_shard_and_at_the_limit() {
 #[test]
 fn stale_or_repeated_proposal_creates_nothing() {
     let events: [fn(&mut Cluster); 4] = [
-        |cluster| cluster.apply(cluster.proposal().expect("a proposal")),
+        Cluster::propose,
         |cluster| cluster.configure(0),
         // Its gid differs from the planned ones, so a plain Join would be accepted.
         |cluster| cluster.join(9, &[1, 2, 3]),
-        |cluster| cluster.add_node(4, ""),
+        |cluster| cluster.ctrler.add_node(4, ""),
     ];
     for event in events {
         let mut cluster = Cluster::new(64, 3, 1);
@@ -176,13 +176,13 @@ fn stale_or_repeated_proposal_creates_nothing() {
 fn leave_is_not_undone_but_new_nodes_still_get_groups() {
     let mut cluster = Cluster::new(64, 3, 1);
     cluster.grow();
-    cluster.apply(Kind::Leave(Leave { gids: vec![1] }));
+    cluster.ctrler.apply_ok(Kind::Leave(Leave { gids: vec![1] }));
     cluster.settle();
     cluster.assert_waits("asks for 2 groups on 3 nodes (1 fewer after flotilla ctl leave");
-    cluster.add_node(4, "");
+    cluster.ctrler.add_node(4, "");
     assert_eq!(cluster.grow(), [2, 3, 4]);
     cluster.join(1, &[1, 2, 3]);
-    cluster.add_node(5, "");
+    cluster.ctrler.add_node(5, "");
     assert_eq!(cluster.grow(), [1, 2, 3, 4, 5]);
 }
 
@@ -191,7 +191,7 @@ fn setting_the_policy_again_replaces_a_group_that_left_once_its_shards_have_move
     let mut cluster = Cluster::new(64, 3, 1);
     cluster.join(u64::MAX, &[1, 2, 3]);
     assert_eq!(cluster.grow(), [1, 2, u64::MAX]);
-    cluster.apply(Kind::Leave(Leave { gids: vec![1] }));
+    cluster.ctrler.apply_ok(Kind::Leave(Leave { gids: vec![1] }));
     cluster.configure(1);
     cluster.assert_waits("the shard moves of config 3 have not finished");
     cluster.settle();
@@ -214,14 +214,14 @@ fn repairs_and_drains_come_first_but_balancing_does_not() {
     cluster.unavailable = vec![(2, Availability::Down)];
     cluster.assert_waits("group 1 has a replica on node 2, which is down");
     cluster.unavailable.clear();
-    cluster.apply(Kind::Drain(Drain { node: 3, undo: false, force: false }));
+    cluster.ctrler.apply_ok(Kind::Drain(Drain { node: 3, undo: false, force: false }));
     cluster.assert_waits("node 3, which is being drained");
 
     for (cause, waits) in [(ChangeCause::Lost, true), (ChangeCause::Balance, false)] {
         let mut cluster = ready_to_grow();
         let change =
             ChangeReplicas { gid: 1, incarnation: 0, add: 4, remove: 3, cause: cause.into(), force: false };
-        cluster.apply(Kind::ChangeReplicas(change));
+        cluster.ctrler.apply_ok(Kind::ChangeReplicas(change));
         assert_eq!(cluster.proposal().is_none(), waits, "{cause:?}");
     }
 }
@@ -246,7 +246,7 @@ fn new_groups_wait_for_a_recovery() {
     let groups = vec![RecoveredGroup { gid: 1, incarnation: 1, action, survivor, replicas_wanted: 3 }];
     let recovery = Some(Recovery { id: 2, plan: 1, groups, ..Recovery::default() });
     let begin = Box::new(Begin { recovery, revision: registry.revision, ..Begin::default() });
-    cluster.apply(Kind::Recover(Recover { step: Some(Step::Begin(begin)) }));
+    cluster.ctrler.apply_ok(Kind::Recover(Recover { step: Some(Step::Begin(begin)) }));
     cluster.assert_waits("recovery 2 is in progress");
 }
 
@@ -263,7 +263,7 @@ fn new_groups_have_three_replicas_or_as_many_as_the_existing_ones() {
 #[test]
 fn node_with_a_full_disk_gets_no_replica_and_no_group_loses_a_zone_for_it() {
     let mut cluster = Cluster::new(64, 0, 1);
-    (1..).zip(["a", "b", "c", "a", "b"]).for_each(|(node, zone)| cluster.add_node(node, zone));
+    (1..).zip(["a", "b", "c", "a", "b"]).for_each(|(node, zone)| cluster.ctrler.add_node(node, zone));
     cluster.join(1, &[1, 2, 3]);
     cluster.unavailable = vec![(4, Availability::DiskLow)];
     assert!(cluster.place(4).expect("groups").iter().all(|group| !group.nodes.contains(&4)));
@@ -277,7 +277,9 @@ fn first_groups_need_neither_repair_nor_balancing() {
     for zones in [&[""][..], &["a", "b"], &["a", "b", "c"], &["a", "b", "c", "d"]] {
         for nodes in [3, 4, 6, 7, 12] {
             let mut cluster = Cluster::new(64, 0, 2);
-            (1..=nodes).zip(zones.iter().cycle()).for_each(|(node, zone)| cluster.add_node(node, zone));
+            (1..=nodes)
+                .zip(zones.iter().cycle())
+                .for_each(|(node, zone)| cluster.ctrler.add_node(node, zone));
             assert_eq!(cluster.grow().len() as u64, 2 * nodes);
             let registry = cluster.ctrler.state_machine.registry();
             let health = (1..=nodes).map(|node| (node, Health::Alive)).collect();

@@ -21,16 +21,8 @@ fn plan(registry: &Registry, health: &BTreeMap<u64, Health>, changes_max: usize)
 
 #[test]
 fn excluded_node_gets_no_replica_and_keeps_its_own() {
-    let node = |node| NodeRecord { node, disk: node, ..NodeRecord::default() };
-    let replicas = vec![Replica { node: 1, member: 1, disk: 1 }];
-    let group =
-        |gid| GroupRecord { gid, replicas: replicas.clone(), initialised: true, ..GroupRecord::default() };
-    let mut registry = Registry {
-        nodes: (1..=3).map(node).collect(),
-        groups: (1..=2).map(group).collect(),
-        ..Registry::default()
-    };
-    let health: BTreeMap<u64, Health> = (1..=3).map(|node| (node, Health::Alive)).collect();
+    let mut registry = registry_of(3, vec![group(1, &[1]), group(2, &[1])]);
+    let health = all_alive(3);
     let mut excluded = StoppedReplicaHealth::new();
     placement::exclude_targets(&registry, &mut excluded, |node| node <= 2);
     let balanced_to = |stopped| {
@@ -366,18 +358,8 @@ fn replica_counts(registry: &Registry) -> Vec<usize> {
 
 #[test]
 fn balancing_moves_followers_first_and_pauses_for_suspect_nodes() {
-    let group = |gid| GroupRecord {
-        gid,
-        replicas: (1..=3).map(replica_on).collect(),
-        initialised: true,
-        ..GroupRecord::default()
-    };
-    let registry = Registry {
-        nodes: (1..=4).map(node).collect(),
-        groups: (0..=3).map(group).collect(),
-        ..Registry::default()
-    };
-    let mut health: BTreeMap<u64, Health> = (1..=4).map(|node| (node, Health::Alive)).collect();
+    let registry = registry_of(4, (0..=3).map(|gid| group(gid, &[1, 2, 3])).collect());
+    let mut health = all_alive(4);
     let next = |health: &BTreeMap<u64, Health>, leader: u64| {
         let change = balance(&registry, health, |_, node| node == leader);
         change.map(|change| (change.gid, change.add, change.remove))
@@ -408,17 +390,7 @@ fn leader_load(leaders: &BTreeMap<u64, GroupLeader>, node: u64) -> Option<u64> {
 
 #[test]
 fn busy_leader_is_isolated_once_all_loads_are_known() {
-    let group = |gid| GroupRecord {
-        gid,
-        replicas: vec![replica_on(1), replica_on(2)],
-        initialised: true,
-        ..GroupRecord::default()
-    };
-    let registry = Registry {
-        nodes: vec![node(1), node(2)],
-        groups: (1..=3).map(group).collect(),
-        ..Registry::default()
-    };
+    let registry = registry_of(2, (1..=3).map(|gid| group(gid, &[1, 2])).collect());
     let next = |idle: Option<u64>| {
         let leaders = [(1, 1, Some(900)), (2, 1, Some(300)), (3, 2, idle)];
         let leaders = leaders.map(|(gid, node, load)| (gid, GroupLeader { node, load })).into();
@@ -432,15 +404,7 @@ fn busy_leader_is_isolated_once_all_loads_are_known() {
 
 #[test]
 fn busy_leaders_are_separated_by_a_swap() {
-    let group = |gid| GroupRecord {
-        gid,
-        replicas: vec![replica_on(1), replica_on(2)],
-        initialised: true,
-        ..GroupRecord::default()
-    };
-    let nodes = vec![node(1), node(2)];
-    let groups = (1..=4).map(group).collect();
-    let registry = Registry { nodes, groups, ..Registry::default() };
+    let registry = registry_of(2, (1..=4).map(|gid| group(gid, &[1, 2])).collect());
     let next = |second, pinned: &[u64], max| {
         let leaders = [(1, 1, 900), (2, 1, second), (3, 2, 30), (4, 2, 10)];
         let leaders = leaders.map(|(gid, node, load)| (gid, GroupLeader { node, load: Some(load) })).into();
@@ -457,7 +421,7 @@ fn busy_leaders_are_separated_by_a_swap() {
 #[test]
 fn leaders_move_along_a_chain_to_a_node_that_shares_no_group() {
     let groups = vec![group(0, &[3]), group(1, &[1]), group(2, &[1, 2]), group(3, &[2, 3])];
-    let registry = Registry { nodes: (1..=3).map(node).collect(), groups, ..Registry::default() };
+    let registry = registry_of(3, groups);
     let next = |controller: Option<GroupLeader>, pinned: &[u64]| {
         let leaders =
             [(1, 1), (2, 1), (3, 2)].map(|(gid, node)| (gid, GroupLeader { node, load: Some(100) }));
@@ -479,7 +443,7 @@ fn leaders_move_along_a_chain_to_a_node_that_shares_no_group() {
 fn busy_groups_end_up_on_different_nodes_wherever_their_leaders_start() {
     let hosts = |gid: u64| [0, 1, 2].map(|step| 1 + (gid + step) % 6);
     let groups = (0..=6).map(|gid| group(gid, &hosts(gid))).collect();
-    let registry = Registry { nodes: (1..=6).map(node).collect(), groups, ..Registry::default() };
+    let registry = registry_of(6, groups);
     for (choice, busy) in (0..3usize.pow(7)).zip([&[1, 2][..], &[1, 3], &[1, 2, 3, 4, 5, 6]].iter().cycle()) {
         let leader = |gid: u64| {
             let node = hosts(gid)[choice / 3usize.pow(gid as u32) % 3];
@@ -505,7 +469,7 @@ fn busy_leaders_are_separated_by_a_cycle_if_no_two_nodes_can_swap() {
     };
     let leaders = groups.map(leader).into();
     let groups = groups.map(|(gid, nodes)| group(gid, &nodes)).into();
-    let registry = Registry { nodes: (1..=3).map(node).collect(), groups, ..Registry::default() };
+    let registry = registry_of(3, groups);
     let transfers = plan_transfers(&registry, &leaders, &BTreeSet::new(), 4);
     assert_eq!(transfers.iter().map(|it| (it.gid, it.to)).collect::<Vec<_>>(), [(1, 2), (3, 3), (5, 1)]);
 }
@@ -513,7 +477,7 @@ fn busy_leaders_are_separated_by_a_cycle_if_no_two_nodes_can_swap() {
 #[test]
 fn leaders_leave_a_slow_node_and_go_to_one_only_if_they_must() {
     let groups = (1..=3).map(|gid| group(gid, &[1, 2, 3])).collect();
-    let mut registry = Registry { nodes: (1..=3).map(node).collect(), groups, ..Registry::default() };
+    let mut registry = registry_of(3, groups);
     let next = |registry: &Registry, nodes: [u64; 3], pinned: &[u64], speeds: &Speeds| {
         let leaders = (1..).zip(nodes.map(|node| GroupLeader { node, load: Some(1) })).collect();
         let pinned = pinned.iter().copied().collect();
@@ -541,6 +505,15 @@ pub fn node(node: u64) -> NodeRecord {
     NodeRecord { node, disk: node, address, peer_address, ..NodeRecord::default() }
 }
 
+/// Returns a registry with nodes `1..=nodes`, none of which has a zone.
+pub fn registry_of(nodes: u64, groups: Vec<GroupRecord>) -> Registry {
+    Registry { nodes: (1..=nodes).map(node).collect(), groups, ..Registry::default() }
+}
+
+fn all_alive(nodes: u64) -> BTreeMap<u64, Health> {
+    (1..=nodes).map(|node| (node, Health::Alive)).collect()
+}
+
 fn replica_on(node: u64) -> Replica {
     Replica { node, member: node, disk: node }
 }
@@ -548,16 +521,8 @@ fn replica_on(node: u64) -> Replica {
 #[test]
 fn change_to_lost_node_is_redirected_or_rolled_back() {
     let change = ReplicaChange { adding_node: 4, removing: vec![replica_on(3)], ..ReplicaChange::default() };
-    let group = GroupRecord {
-        gid: 1,
-        replicas: vec![replica_on(1), replica_on(2), replica_on(4)],
-        initialised: true,
-        change: Some(change),
-        ..GroupRecord::default()
-    };
-    let registry =
-        Registry { nodes: (1..=5).map(node).collect(), groups: vec![group], ..Registry::default() };
-    let mut health: BTreeMap<u64, Health> = (1..=5).map(|node| (node, Health::Alive)).collect();
+    let registry = registry_of(5, vec![GroupRecord { change: Some(change), ..group(1, &[1, 2, 4]) }]);
+    let mut health = all_alive(5);
     health.insert(4, Health::Lost);
     let next = |health: &BTreeMap<u64, Health>| {
         let changes = plan(&registry, health, 0).changes;
@@ -592,9 +557,7 @@ fn group_with_wiped_disks(gid: u64, nodes: &[u64]) -> GroupRecord {
 
 #[test]
 fn change_is_not_rolled_back_to_a_wiped_disk() {
-    let nodes = (1..=3).map(node).collect();
-    let groups = vec![group_with_wiped_disks(1, &[3])];
-    let registry = Registry { nodes, groups, ..Registry::default() };
+    let registry = registry_of(3, vec![group_with_wiped_disks(1, &[3])]);
     let health = [(1, Health::Alive), (2, Health::Alive), (3, Health::Lost)].into();
     assert!(plan(&registry, &health, 2).changes.is_empty(), "the disk of the old replica is gone");
 }
@@ -616,11 +579,9 @@ fn change_blocked_by_lost_node_gets_replacement_or_reports_blocker() {
     let mut addition = group_with_wiped_disks(1, &[2]);
     addition.change.as_mut().expect("a change is in flight").adding_node = 3;
     let next = |group: &GroupRecord, nodes, node_health| {
-        let nodes = (1..=nodes).map(node).collect();
-        let groups = vec![group.clone()];
         let health =
             (1..=4).map(|node| (node, if node == 2 { node_health } else { Health::Alive })).collect();
-        plan(&Registry { nodes, groups, ..Registry::default() }, &health, 1)
+        plan(&registry_of(nodes, vec![group.clone()]), &health, 1)
     };
     for group in [&removal, &addition] {
         let replaced = next(group, 4, Health::Lost);
@@ -651,7 +612,7 @@ fn zone_conflict_is_fixed_when_a_free_zone_exists() {
     let zoned = |(at, zone): (u64, &str)| NodeRecord { zone: zone.to_owned(), ..node(at) };
     let nodes = (1..).zip(["a", "a", "b", "b", "c"]).map(zoned).collect();
     let mut registry = Registry { nodes, groups: vec![group(1, &[1, 2, 3])], ..Registry::default() };
-    let mut health: BTreeMap<u64, Health> = (1..=4).map(|node| (node, Health::Alive)).collect();
+    let mut health = all_alive(4);
     assert_eq!(plan(&registry, &health, 2).changes, [], "no node in the third zone is reachable");
     health.insert(5, Health::Alive);
     let changes = plan(&registry, &health, 2).changes;
@@ -667,7 +628,7 @@ fn zone_conflict_is_fixed_when_a_free_zone_exists() {
 /// few zones. The limit is on CPU time, and catches a change of complexity.
 #[test]
 fn planning_is_fast_for_1000_nodes_and_groups() {
-    let health = (1..=1000).map(|node| (node, Health::Alive)).collect();
+    let health = all_alive(1000);
     for zones in [["a", "b", "c"], ["a", "a", "b"]] {
         let zone = |at: u64| zones[(at as usize - 1).min(400) / 200].to_owned();
         let nodes = (1..=1000).map(|at| NodeRecord { zone: zone(at), ..node(at) }).collect();
@@ -689,12 +650,8 @@ fn planning_is_fast_for_1000_nodes_and_groups() {
 
 #[test]
 fn lost_replica_is_replaced_before_drained_one() {
-    let nodes = (1..=7).map(|at| NodeRecord { drained: at == 1, ..node(at) }).collect();
-    let registry = Registry {
-        nodes,
-        groups: vec![group(1, &[1, 2, 3]), group(2, &[2, 3, 4, 5, 6])],
-        ..Registry::default()
-    };
+    let mut registry = registry_of(7, vec![group(1, &[1, 2, 3]), group(2, &[2, 3, 4, 5, 6])]);
+    registry.nodes[0].drained = true;
     let health = (1..=7).map(|node| (node, if node == 6 { Health::Lost } else { Health::Alive })).collect();
     let changes = plan(&registry, &health, 1).changes;
     assert_eq!(changes.iter().map(|change| (change.gid, change.remove)).collect::<Vec<_>>(), [(2, 6)]);
@@ -702,28 +659,25 @@ fn lost_replica_is_replaced_before_drained_one() {
 
 #[test]
 fn deferred_change_is_not_counted_and_lost_node_is_never_deferred() {
-    let nodes = (1..=4).map(|at| NodeRecord { drained: at == 1, ..node(at) }).collect();
-    let registry =
-        Registry { nodes, groups: vec![group(1, &[1, 2, 3]), group(2, &[1, 2, 3])], ..Registry::default() };
-    let mut health: BTreeMap<u64, Health> = (1..=4).map(|node| (node, Health::Alive)).collect();
+    let mut registry = registry_of(4, vec![group(1, &[1, 2, 3]), group(2, &[1, 2, 3])]);
+    registry.nodes[0].drained = true;
+    let mut health = all_alive(4);
     let defer_reason = |change: &ChangeReplicas| (change.gid == 1).then(|| "deferred".to_owned());
     let gids = |plan: &PlacementPlan| plan.changes.iter().map(|change| change.gid).collect::<Vec<_>>();
-    let drained =
-        placement::plan(&registry, &observed(&health, &StoppedReplicaHealth::new()), 1, defer_reason);
+    let next = |health: &BTreeMap<u64, Health>| {
+        placement::plan(&registry, &observed(health, &StoppedReplicaHealth::new()), 1, defer_reason)
+    };
+    let drained = next(&health);
     assert_eq!((gids(&drained), drained.blockers), (vec![2], vec!["deferred".to_owned()]));
     health.insert(1, Health::Lost);
-    assert_eq!(
-        gids(&placement::plan(&registry, &observed(&health, &StoppedReplicaHealth::new()), 1, defer_reason)),
-        [1]
-    );
+    assert_eq!(gids(&next(&health)), [1]);
 }
 
 #[test]
 fn stopped_replica_affects_only_its_group() {
-    let nodes = (1..=4).map(node).collect();
     let groups = vec![group(1, &[1, 2, 3]), group(2, &[1, 2, 3])];
-    let mut registry = Registry { nodes, groups, next_member: 10, ..Registry::default() };
-    let health = (1..=4).map(|node| (node, Health::Alive)).collect();
+    let mut registry = Registry { next_member: 10, ..registry_of(4, groups) };
+    let health = all_alive(4);
     let next = |registry: &Registry, stopped: &[(u64, Health)]| {
         let stopped = stopped.iter().map(|(node, health)| ((2, *node), *health)).collect();
         placement::plan(registry, &observed(&health, &stopped), 2, |_| None)
@@ -770,12 +724,10 @@ fn stopped_replica_affects_only_its_group() {
 
 #[test]
 fn groups_without_quorum_do_not_block_other_repairs() {
-    let replicas = [1, 2, 4].map(replica_on).into();
-    let healthy = GroupRecord { gid: 3, replicas, initialised: true, ..GroupRecord::default() };
-    let nodes = (1..=5).map(node).collect();
+    let healthy = group(3, &[1, 2, 4]);
     let groups = vec![group_with_wiped_disks(1, &[1, 2]), group_with_wiped_disks(2, &[1, 2]), healthy];
-    let mut registry = Registry { nodes, groups, ..Registry::default() };
-    let mut health: BTreeMap<u64, Health> = (1..=5).map(|node| (node, Health::Alive)).collect();
+    let mut registry = registry_of(5, groups);
+    let mut health = all_alive(5);
     health.insert(4, Health::Lost);
     let now = plan(&registry, &health, 1);
     let changes: Vec<_> = now.changes.iter().map(|change| (change.gid, change.add, change.remove)).collect();
@@ -798,7 +750,7 @@ fn duplicate_node_addresses_are_reported() {
     for (address, peer_address) in [("h1:1", "h2:2"), ("h2:1", "h1:2"), ("h2:1", "h1:1"), ("h1:1", "h1:2")] {
         let duplicate = NodeRecord { address: address.into(), peer_address: peer_address.into(), ..node(2) };
         let registry = Registry { nodes: vec![node(1), duplicate, node(3)], ..Registry::default() };
-        let mut health: BTreeMap<u64, Health> = (1..=3).map(|node| (node, Health::Alive)).collect();
+        let mut health = all_alive(3);
         let blockers = plan(&registry, &health, 1).blockers;
         assert!(
             blockers.len() == 1 && blockers[0].contains("nodes 1 and 2 both advertise h1:"),

@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_shardctrler::api::command::{
-    ChangeReplicas, Configure, Drain, FinishReplicaChange, Join, Kind, NewGroup, Register, Report,
-};
+use flotilla_shardctrler::api::command::{ChangeReplicas, Configure, Drain, FinishReplicaChange, Kind};
 use flotilla_shardctrler::api::{GroupRecord, Registry, Weakness};
 use flotilla_shardctrler::growth::{self, Availability};
 use flotilla_shardctrler::placement::{self, Health, Observations};
-use flotilla_shardctrler::{Code, Options, redundancy};
-use flotilla_shardctrler_testkit::{TestCtrler, register};
+use flotilla_shardctrler::{Options, redundancy};
+use flotilla_shardctrler_testkit::TestCtrler;
 
 struct Cluster {
     ctrler: TestCtrler,
@@ -22,10 +20,8 @@ impl Cluster {
         let mut cluster =
             Self { ctrler: TestCtrler::bootstrapped(Options::default(), 4, 0), health: BTreeMap::new() };
         zones.iter().for_each(|zone| cluster.add_node(zone));
-        cluster.apply(set_replicas(3));
-        cluster.apply(Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: nodes.to_vec() }] }));
-        let member = cluster.group(1).replicas[0].member;
-        cluster.apply(Kind::Report(Report { gid: 1, incarnation: 1, initialised: true, settled: 1, member }));
+        cluster.ctrler.apply_ok(set_replicas(3));
+        cluster.ctrler.join_first_group(nodes);
         cluster.converge();
         cluster
     }
@@ -44,15 +40,8 @@ impl Cluster {
 
     fn add_node(&mut self, zone: &str) {
         let node = self.health.len() as u64 + 1;
-        let Kind::Register(request) = register(node, 100 + node) else { unreachable!() };
-        self.apply(Kind::Register(Register { zone: zone.to_owned(), ..request }));
+        self.ctrler.add_node(node, zone);
         self.health.insert(node, Health::Alive);
-    }
-
-    #[track_caller]
-    fn apply(&mut self, kind: Kind) {
-        let response = self.ctrler.apply(kind);
-        assert_eq!(response.code(), Code::Ok, "{}", response.message);
     }
 
     /// Checks that `kind` is refused for `reason`, and then applies it with `force`.
@@ -62,14 +51,14 @@ impl Cluster {
         let message = self.ctrler.apply(kind.clone()).message;
         assert!(message.contains(reason) && message.contains("--force"), "{message}");
         assert_eq!(*self.registry(), before);
-        self.apply(forced(kind));
+        self.ctrler.apply_ok(forced(kind));
     }
 
     fn finish_changes(&mut self) {
         let Registry { groups, revision, .. } = self.registry().clone();
         for GroupRecord { gid, incarnation, replicas, .. } in groups {
             let members = replicas.iter().map(|replica| replica.member).collect();
-            self.apply(Kind::FinishReplicaChange(FinishReplicaChange {
+            self.ctrler.apply_ok(Kind::FinishReplicaChange(FinishReplicaChange {
                 gid,
                 incarnation,
                 revision,
@@ -90,7 +79,7 @@ impl Cluster {
             if plan.changes.is_empty() {
                 return [0, 1].map(|gid| self.group(gid).replicas.len());
             }
-            plan.changes.into_iter().for_each(|change| self.apply(Kind::ChangeReplicas(change)));
+            plan.changes.into_iter().for_each(|change| self.ctrler.apply_ok(Kind::ChangeReplicas(change)));
         }
         panic!("the planner does not converge: {:?}", self.registry());
     }
@@ -149,7 +138,7 @@ fn groups_grow_and_shrink_with_the_setting_and_stay_spread() {
 fn shrinking_waits_for_a_suspect_replica_and_removes_a_lost_one() {
     let mut cluster = Cluster::new(&[""; 3], &[1, 2, 3]);
     cluster.health.insert(1, Health::Suspect);
-    cluster.apply(forced(set_replicas(2)));
+    cluster.ctrler.apply_ok(forced(set_replicas(2)));
     assert_eq!(cluster.converge(), [3, 3]);
     cluster.health.insert(1, Health::Lost);
     assert_eq!(cluster.converge(), [2, 2]);
@@ -170,18 +159,18 @@ fn removals_need_force_and_are_repaired() {
 fn size_chosen_by_hand_stays_until_the_setting_is_applied_again() {
     let mut cluster = Cluster::new(&[""; 5], &[4]);
     assert_eq!(cluster.weakness(1), Some(Weakness::UnderReplicated(1)));
-    cluster.apply(change(5, 0));
+    cluster.ctrler.apply_ok(change(5, 0));
     assert_eq!(cluster.converge(), [3, 2]);
-    cluster.apply(set_replicas(3));
+    cluster.ctrler.apply_ok(set_replicas(3));
     assert_eq!(cluster.converge(), [3, 3]);
 
-    cluster.apply(change(3, 0));
+    cluster.ctrler.apply_ok(change(3, 0));
     assert_eq!(cluster.converge(), [3, 4]);
-    cluster.apply(change(0, 4));
+    cluster.ctrler.apply_ok(change(0, 4));
     assert_eq!(cluster.converge(), [3, 3]);
 
     let mut cluster = Cluster::new(&[""; 5], &[1, 2, 3, 4, 5]);
-    cluster.apply(set_replicas(3));
+    cluster.ctrler.apply_ok(set_replicas(3));
     assert_eq!(cluster.converge(), [3, 5]);
     cluster.apply_needing_force(set_replicas(0), "no longer keep 3");
     assert_eq!(cluster.converge(), [3, 5]);
@@ -196,7 +185,7 @@ fn giving_up_a_zone_needs_force_and_is_undone_when_it_returns() {
     }
     let mut cluster = Cluster::new(&["a", "b", "c", "a", "c"], &[1, 2, 3]);
     assert!(redundancy::drain_loss(cluster.registry(), 3, |node| node != 5).is_some());
-    cluster.apply(drain(3));
+    cluster.ctrler.apply_ok(drain(3));
     // Node 3 still has its replica, but only node 5 will remain in that zone.
     cluster.apply_needing_force(drain(5), "zone \"a\"");
     cluster.converge();

@@ -9,7 +9,7 @@ use flotilla_shardctrler::placement::{self, DiskUsage, Health, Observations};
 use flotilla_types::{StateMachine, cluster_version};
 use proptest::prelude::*;
 
-use crate::placement::{apply_change, cluster, group, node, zone_conflicts};
+use crate::placement::{apply_change, cluster, group, node, registry_of, zone_conflicts};
 
 /// A cluster whose nodes are all alive.
 #[derive(Clone, Debug)]
@@ -24,12 +24,8 @@ struct Disks {
 impl Disks {
     /// Returns nodes with these capacities, and groups from gid 1 with these sizes and nodes.
     fn new(capacities: &[i64], groups: &[(u64, &[u64])]) -> Self {
-        let registry = Registry {
-            nodes: (1..=capacities.len() as u64).map(node).collect(),
-            groups: (1..).zip(groups).map(|(gid, (_, nodes))| group(gid, nodes)).collect(),
-            next_member: 100,
-            ..Registry::default()
-        };
+        let records = (1..).zip(groups).map(|(gid, (_, nodes))| group(gid, nodes)).collect();
+        let registry = Registry { next_member: 100, ..registry_of(capacities.len() as u64, records) };
         let sizes = [0].into_iter().chain(groups.iter().map(|(size, _)| *size)).collect();
         Self { registry, capacities: capacities.to_vec(), sizes }
     }
