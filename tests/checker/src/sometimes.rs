@@ -1,11 +1,9 @@
 //! Sometimes-assertions: situations that a soak test must hit at least once, or it has not tested them.
 //!
-//! Each run counts events in [`RunEnd::counts`]. An assertion holds if its counter, summed over all runs, is
-//! not zero. The term comes from Antithesis.
+//! Each run counts events in [`RunEnd::counts`](crate::history::RunEnd::counts). An assertion holds if its
+//! counter, summed over all runs, is not zero. The term comes from Antithesis.
 
 use std::collections::BTreeMap;
-
-use crate::history::RunEnd;
 
 /// A situation that must occur at least once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -107,15 +105,6 @@ pub const ALL: [SometimesAssertion; 84] = [
     sometimes("net_relayed_stream", "a client reached a node through another one"),
     sometimes("net_reset", "a connection was reset"),
 ];
-
-/// Sums the counters of many runs.
-pub fn sum<'a>(ends: impl IntoIterator<Item = &'a RunEnd>) -> BTreeMap<String, u64> {
-    let mut all: BTreeMap<String, u64> = BTreeMap::new();
-    for (name, count) in ends.into_iter().flat_map(|end| &end.counts) {
-        *all.entry(name.clone()).or_default() += count;
-    }
-    all
-}
 
 /// Returns the assertions whose counter is zero or absent.
 pub fn missing(counts: &BTreeMap<String, u64>) -> Vec<SometimesAssertion> {
