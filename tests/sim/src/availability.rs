@@ -10,7 +10,7 @@ use bytes::Bytes;
 use flotilla_admin::Prober;
 use flotilla_admin::health::{self, Health};
 use flotilla_client::{AdminCode, Client, ErrorKind};
-use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_env::net::GrpcService;
 use flotilla_proto::v1;
 use flotilla_proto::v1::kv_client::KvClient;
 use futures::future::{join_all, try_join_all};
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Status};
 
 use crate::liveness::key_in_shard;
-use crate::net::{HostId, address};
+use crate::net::{HostId, address, connect};
 use crate::observe::{self, Digests};
 use crate::world::World;
 
@@ -130,8 +130,8 @@ pub fn shard_of_each_group(world: &World) -> BTreeMap<u64, u32> {
 
 /// Calls the gateway of `node` in rounds, until one succeeds after `duration`.
 async fn call_for(world: &World, node: HostId, duration: Duration) -> Result<(), String> {
-    let service = world.client_env(CLIENT_NUMBER).network.connect(&address(node), ConnectionClass::Client);
-    let gateway = Gateway { world, node, kv: KvClient::new(service.expect("a node's address is valid")) };
+    let kv = KvClient::new(connect(&world.client_env(CLIENT_NUMBER), &address(node)));
+    let gateway = Gateway { world, node, kv };
     let started = Instant::now();
     loop {
         let began = started.elapsed();

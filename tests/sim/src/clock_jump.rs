@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_checker::history::Fault;
 use flotilla_client::Client;
 use flotilla_types::clock::clock_jump_ms;
 use tokio::time::{Instant, sleep, timeout};
@@ -57,14 +56,8 @@ async fn jump_and_return(world: &Arc<World>, rng: &Rng, deadline: Instant) {
     }
     sleep(rng.millis(2_000, 8_000).min(deadline.saturating_duration_since(Instant::now()))).await;
     nodes.iter().for_each(|id| world.host(*id).clock.jump(-by_ms));
-    world.record_fault(Fault {
-        at_ns,
-        until_ns: Some(world.stopwatch.now_ns()),
-        kind: "clock_jump".to_owned(),
-        nodes,
-        detail: format!("{by_ms} ms ahead, {}", if restarts { "with restarts" } else { "without restarts" }),
-        evidence: "clocks changed".to_owned(),
-    });
+    let detail = format!("{by_ms} ms ahead, {} restarts", if restarts { "with" } else { "without" });
+    world.record_fault(at_ns, "clock_jump", &nodes, &detail, "clocks changed");
 }
 
 /// Repeats the reset until it has reached the controller and every shard.

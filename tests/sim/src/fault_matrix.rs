@@ -9,7 +9,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_checker::history::Fault;
 use flotilla_client::Client;
 use flotilla_node::Node;
 use flotilla_node::code_probe;
@@ -91,7 +90,7 @@ pub fn matrix_plan(base: SimPlan) -> SimPlan {
     plan.shards = 2;
     plan.classes.clear();
     plan.clock_jumps = false;
-    plan.link_faults = LinkFaults::none();
+    plan.link_faults = LinkFaults::default();
     plan.migrates = false;
     plan.clients = 4;
     plan.admins = 0;
@@ -289,11 +288,7 @@ fn inject(world: &Arc<World>, victim: HostId, case: MatrixCase) {
             "pause" => world.resume(victim),
             _ => world.start(victim),
         }
-        let until_ns = Some(world.stopwatch.now_ns());
-        let kind = case.fault.to_owned();
-        let nodes = vec![victim];
-        let evidence = format!("injected at {}", case.step);
-        world.record_fault(Fault { at_ns, until_ns, kind, nodes, detail: case.name(), evidence });
+        world.record_fault(at_ns, case.fault, &[victim], &case.name(), &format!("injected at {}", case.step));
     });
 }
 

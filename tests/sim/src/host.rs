@@ -1,5 +1,6 @@
 //! A simulated host: a clock, a disk and successive incarnations of one node.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use flotilla_env::pausable_process::Process;
@@ -12,7 +13,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::SimClock;
-use crate::host_disk::HostDisk;
+use crate::disk::SimDisk;
 
 /// How a node crashes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,7 +36,9 @@ pub struct Host {
     /// The wall clock, which keeps running while the node is down.
     pub clock: Arc<SimClock>,
     /// The disk, which survives restarts.
-    pub disk: HostDisk,
+    pub disk: SimDisk,
+    /// The node's data directory.
+    pub dir: PathBuf,
     /// The owner of the node's tasks, through which they are paused.
     pub process: Process,
     /// The state of the node.
@@ -43,6 +46,7 @@ pub struct Host {
 }
 
 /// The state of a host's node.
+#[derive(Default)]
 pub struct HostState {
     /// The number of times the node has been started.
     pub incarnation: u64,
@@ -55,8 +59,10 @@ pub struct HostState {
 }
 
 /// The lifecycle state of a node.
+#[derive(Default)]
 pub enum NodeStatus {
     /// The node is not running.
+    #[default]
     Down,
     /// The node is shutting down gracefully.
     Stopping(NodeIncarnation),
@@ -77,14 +83,8 @@ pub struct NodeIncarnation {
 
 impl Host {
     /// Creates a host whose node has not been started.
-    pub fn new(clock: Arc<SimClock>, disk: HostDisk) -> Self {
-        let state = Mutex::new(HostState {
-            incarnation: 0,
-            start_failures: 0,
-            unhealthy_polls: 0,
-            status: NodeStatus::Down,
-        });
-        Self { clock, disk, process: Process::simulated(), state }
+    pub fn new(clock: Arc<SimClock>, disk: SimDisk, dir: PathBuf) -> Self {
+        Self { clock, disk, dir, process: Process::simulated(), state: Mutex::default() }
     }
 
     /// Returns whether the node is starting, running or stopping.

@@ -17,7 +17,7 @@
 //!                   with Redis clients also job queues,                        (queues)
 //!                   while the nemesis injects faults                           (nemesis, partition)
 //!   3. healing      remove all faults; clients must make progress again
-//!   4. convergence  replicas must agree; final writes, reads and leak checks   (liveness, quiescence)
+//!   4. convergence  replicas must agree; final writes, reads and leak checks   (liveness, idle_checks)
 //!   5. partial      in some seeds, inject faults that spare a quorum and last; (partial_failure)
 //!      failure      the cluster must serve, and report its health truthfully   (availability)
 //!   6. restore      in some seeds, wipe all hosts and restore the last dump    (restore_workload)
@@ -68,7 +68,6 @@ pub mod fault_matrix;
 pub mod final_checks;
 mod growth;
 pub mod host;
-pub mod host_disk;
 pub mod idle_checks;
 pub mod liveness;
 mod locks;

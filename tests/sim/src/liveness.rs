@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_checker::history::{NodeView, ReplicaView};
+use flotilla_checker::history::NodeView;
 use flotilla_checker::invariants::convergence::{ExpectedState, unmet_conditions as unconverged};
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, Registry, ShardConfig};
 
+use crate::observe::replicas;
 use crate::world::World;
 
 /// Describes why the cluster has not converged, or returns `None` if it has.
@@ -27,9 +28,7 @@ pub fn convergence_problems(views: &[NodeView], config: &ShardConfig, registry: 
 
 /// Describes a migration that has not finished its cleanup, or a group that is still frozen.
 pub fn unfinished_migration(views: &[NodeView]) -> Option<String> {
-    let all =
-        || views.iter().flat_map(|view| view.replicas.iter().flatten().map(|replica| (view.node, replica)));
-    let job = all().find_map(|(node, replica)| {
+    let job = replicas(views).find_map(|(node, replica)| {
         let job = replica.jobs.iter().find(|job| !job.is_terminal() || job.pending_cleanups > 0)?;
         let id = job.id;
         let state = &job.state;
@@ -37,7 +36,7 @@ pub fn unfinished_migration(views: &[NodeView]) -> Option<String> {
         Some(format!("migration {id} is {state} on node {node} with {pending} pending cleanups"))
     });
     let frozen = || {
-        let (node, replica) = all().find(|(_, replica)| !replica.freezes.is_empty())?;
+        let (node, replica) = replicas(views).find(|(_, replica)| !replica.freezes.is_empty())?;
         Some(format!("group {} on node {node} is still frozen: {:?}", replica.gid, replica.freezes))
     };
     job.or_else(frozen)
@@ -56,8 +55,7 @@ pub fn unfinished_transaction(world: &World) -> Option<String> {
 fn membership_mismatch(views: &[NodeView], record: &GroupRecord) -> Option<String> {
     let gid = record.gid;
     let members: BTreeSet<u64> = record.replicas.iter().map(|replica| replica.member).collect();
-    let all = views.iter().flat_map(|view| replicas(view, gid).map(|replica| (view.node, replica)));
-    all.filter_map(|(node, replica)| {
+    replicas(views).filter(|(_, replica)| replica.gid == gid).find_map(|(node, replica)| {
         let voters: BTreeSet<u64> = replica.voters.iter().copied().collect();
         let ok = voters == members && replica.digest.is_some() && replica.has_quorum;
         (!ok).then(|| {
@@ -69,11 +67,6 @@ fn membership_mismatch(views: &[NodeView], record: &GroupRecord) -> Option<Strin
             )
         })
     })
-    .next()
-}
-
-fn replicas(view: &NodeView, gid: u64) -> impl Iterator<Item = &ReplicaView> {
-    view.replicas.iter().flatten().filter(move |replica| replica.gid == gid)
 }
 
 /// Returns a key that starts with `prefix` and hashes to `shard`.

@@ -82,7 +82,7 @@ fn main() -> ExitCode {
     let result = match arguments.seed {
         Some(seed) if arguments.shrink => run_shrink(&arguments, seed),
         Some(seed) => run_one_seed(&arguments, seed),
-        None if arguments.mutants.mutants => mutants::run(&arguments.mutants),
+        None if arguments.mutants.mutants => mutants::run(&arguments.mutants, arguments.jobs),
         None if arguments.matrix => run_matrix(&arguments),
         None => run_many_seeds(&arguments),
     };
@@ -169,9 +169,7 @@ fn run_one_seed(arguments: &CliArgs, seed: u64) -> anyhow::Result<bool> {
     entropy::seed(seed);
     run_status::catch_panics();
     spawn_watchdog(seed_timeout(arguments), seed, &arguments.overrides, arguments.summary);
-    let options =
-        run::RunOptions { seed, overrides: arguments.overrides.clone(), trace: arguments.trace.clone() };
-    let outcome = run::run(&options)?;
+    let outcome = run::run(seed, &arguments.overrides, arguments.trace.as_deref())?;
     let passed = outcome.violations.is_empty();
     if let Some(path) = &arguments.history {
         write_history(path, &outcome.lines)?;
@@ -210,7 +208,7 @@ fn print_outcome(arguments: &CliArgs, seed: u64, outcome: &RunOutcome) -> anyhow
     for violation in &outcome.violations {
         output::line(format_args!("VIOLATION {}: {}", violation.check, violation.message));
     }
-    let acked = outcome.acked;
+    let acked = summary.count("acked");
     let simulated = outcome.simulated.as_secs_f64();
     output::line(format_args!(
         "seed {seed}: {acked} operations acknowledged in {simulated:.1} simulated seconds, trace {}",
@@ -230,18 +228,14 @@ fn summarize(arguments: &CliArgs, seed: u64, outcome: &RunOutcome) -> SeedSummar
         hash: format!("{:016x}/{}", outcome.hash.0, outcome.hash.1),
         simulated_ms: u64::try_from(outcome.simulated.as_millis()).unwrap_or(u64::MAX),
         counts: outcome.counts.clone(),
-        repro_command: format!(
-            "flotilla-sim --seed {seed}{}{}",
-            arguments.overrides.to_flags(),
-            mutant_flag.unwrap_or_default()
-        ),
+        repro_command: arguments.overrides.repro_command(seed) + mutant_flag.as_deref().unwrap_or_default(),
     }
 }
 
 /// Starts a thread that exits the process after `timeout` and reports what the run was waiting for. It
 /// catches deadlocks and livelocks.
 fn spawn_watchdog(timeout: Duration, seed: u64, overrides: &Overrides, machine_readable: bool) {
-    let repro_command = format!("flotilla-sim --seed {seed}{}", overrides.to_flags());
+    let repro_command = overrides.repro_command(seed);
     std::thread::spawn(move || {
         std::thread::sleep(timeout);
         let message =

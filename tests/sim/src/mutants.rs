@@ -5,16 +5,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::Context;
 use clap::Args;
 use flotilla_types::mutants::Mutant;
+use parking_lot::Mutex;
 
 /// The real-time limit for a seed with a mutant. Some mutants keep a seed busy for minutes, and it is more
 /// useful to try the next seed.
 const MUTANT_TIMEOUT_SECONDS: u64 = 60;
+/// The number of seeds after which a mutant counts as undetected.
+const SEEDS_MAX: u64 = 400;
 
 /// The command-line options for mutation testing.
 #[derive(Args, Clone, Debug)]
@@ -31,15 +33,9 @@ pub struct MutantArguments {
     /// With --mutants: how many times each bug should be detected.
     #[arg(long, default_value_t = 1)]
     tries: usize,
-    /// With --mutants: the maximum number of seeds per bug.
-    #[arg(long, default_value_t = 400)]
-    mutant_seeds_max: u64,
     /// With --mutants: the first seed.
     #[arg(long, default_value_t = 1)]
     first_seed: u64,
-    /// With --mutants: the number of seeds to run in parallel.
-    #[arg(long, default_value_t = 2)]
-    mutant_jobs: usize,
 }
 
 /// Injects the mutant called `name` into this process.
@@ -68,13 +64,13 @@ struct MutantResult {
 ///
 /// # Errors
 /// Fails if a child process cannot be started.
-pub fn run(arguments: &MutantArguments) -> anyhow::Result<bool> {
+pub fn run(arguments: &MutantArguments, jobs: usize) -> anyhow::Result<bool> {
     crate::output::line(
         "| bug | seeds to detect (median) | times found | found by | first seed |\n|---|---|---|---|---|",
     );
     let mut all_found = true;
     for bug in Mutant::ALL.into_iter().filter(|bug| is_selected(arguments, *bug)) {
-        let result = search_seeds(arguments, bug)?;
+        let result = search_seeds(arguments, bug, jobs)?;
         all_found &= !result.seeds.is_empty();
         crate::output::line(table_row(arguments, bug, &result));
     }
@@ -191,14 +187,14 @@ fn is_selected(arguments: &MutantArguments, bug: Mutant) -> bool {
     arguments.only.is_empty() || arguments.only.iter().any(|name| name == bug.name())
 }
 
-fn search_seeds(arguments: &MutantArguments, bug: Mutant) -> anyhow::Result<MutantResult> {
+fn search_seeds(arguments: &MutantArguments, bug: Mutant, jobs: usize) -> anyhow::Result<MutantResult> {
     let next = AtomicU64::new(arguments.first_seed);
-    let end = arguments.first_seed.saturating_add(arguments.mutant_seeds_max);
+    let end = arguments.first_seed.saturating_add(SEEDS_MAX);
     let result = Mutex::new(MutantResult::default());
     let worker = || -> anyhow::Result<()> {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
-            let enough = lock(&result).seeds.len() >= arguments.tries;
+            let enough = result.lock().seeds.len() >= arguments.tries;
             if enough || seed >= end {
                 return Ok(());
             }
@@ -208,7 +204,7 @@ fn search_seeds(arguments: &MutantArguments, bug: Mutant) -> anyhow::Result<Muta
                 false => self::failed_checkers(seed, sim_flags(bug), None)?,
             };
             let caused_by_mutant: Vec<String> = with_mutant.difference(&without_mutant).cloned().collect();
-            let mut result = lock(&result);
+            let mut result = result.lock();
             result.seeds_run += 1;
             if !caused_by_mutant.is_empty() {
                 result.seeds.insert(seed, caused_by_mutant.join(" and "));
@@ -218,14 +214,10 @@ fn search_seeds(arguments: &MutantArguments, bug: Mutant) -> anyhow::Result<Muta
         }
     };
     std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..arguments.mutant_jobs.max(1)).map(|_| scope.spawn(worker)).collect();
+        let workers: Vec<_> = (0..jobs.max(1)).map(|_| scope.spawn(worker)).collect();
         workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
     })?;
-    Ok(result.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner))
-}
-
-fn lock(result: &Mutex<MutantResult>) -> std::sync::MutexGuard<'_, MutantResult> {
-    result.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    Ok(result.into_inner())
 }
 
 /// Runs `seed` in a child process with `flags` and `mutant`, and returns the checkers that failed.

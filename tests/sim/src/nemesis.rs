@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_checker::history::Fault;
 use flotilla_env::failpoints::failpoint;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -120,10 +119,7 @@ impl FaultInjector {
             // The fault had no effect. `final_checks` fails a run with many such faults and no effective one.
             return self.world.count(&format!("{NO_EFFECT_PREFIX}{kind}"), 1);
         }
-        let nodes = nodes.to_vec();
-        let until_ns = Some(self.world.stopwatch.now_ns());
-        let kind = kind.to_owned();
-        self.world.record_fault(Fault { at_ns: since_ns, until_ns, kind, nodes, detail, evidence });
+        self.world.record_fault(since_ns, kind, nodes, &detail, &evidence);
     }
 
     /// Chooses hosts by role, and returns them with a description of the choice.
@@ -398,11 +394,12 @@ impl FaultInjector {
     async fn disk_fault(&self) {
         let id = self.rng.one_of(&self.world.host_ids());
         let since = self.world.stopwatch.now_ns();
-        let before = self.world.host(id).disk.stats();
-        let (kind, detail) = self.world.inject_disk_fault(id, &self.rng);
+        let disk = &self.world.host(id).disk;
+        let before = disk.stats();
+        let (kind, detail) = disk.inject_fault(&self.rng);
         self.sleep_within_deadline(100, 4_000).await;
-        self.world.heal_disk(id);
-        let after = self.world.host(id).disk.stats();
+        disk.heal();
+        let after = disk.stats();
         let evidence = match kind {
             "slow_disk" => evidence_of(after.syncs - before.syncs, "syncs"),
             "filling_disk" => {
@@ -444,8 +441,11 @@ impl FaultInjector {
         }
         let before = stale_replay::registered_node(&self.world, id);
         let (kind, detail) = match class {
-            FaultClass::Wipe => ("wipe", self.world.wipe_disk(id)),
-            _ => ("corruption", self.world.corrupt_disk(id, &self.rng)),
+            FaultClass::Wipe => {
+                self.world.host(id).disk.wipe();
+                ("wipe", "all files erased".to_owned())
+            }
+            _ => ("corruption", self.world.host(id).disk.corrupt(&self.rng)),
         };
         self.world.start(id);
         self.record_fault(since, kind, &[id], detail.clone(), detail);

@@ -62,12 +62,20 @@ fn add_migrations(node: &Node, view: &mut ReplicaView) {
     }
 }
 
+/// Returns every replica in `views` with its node.
+pub fn replicas(views: &[NodeView]) -> impl Iterator<Item = (HostId, &ReplicaView)> {
+    views.iter().flat_map(|view| view.replicas.iter().flatten().map(|replica| (view.node, replica)))
+}
+
+/// Returns the node that leads a group now.
+pub fn leader(world: &World, gid: u64) -> Option<HostId> {
+    find_leader(&poll_nodes(world, Digests::Skip), gid).map(|(node, _)| node)
+}
+
 /// Returns the leader of a group. If several replicas claim to be leader, returns the one with the highest
 /// group incarnation and term.
 pub fn find_leader(views: &[NodeView], gid: u64) -> Option<(HostId, &ReplicaView)> {
-    let all =
-        views.iter().flat_map(|view| view.replicas.iter().flatten().map(|replica| (view.node, replica)));
-    let leaders = all.filter(|(_, replica)| replica.gid == gid && replica.role == "leader");
+    let leaders = replicas(views).filter(|(_, replica)| replica.gid == gid && replica.role == "leader");
     leaders.max_by_key(|(_, replica)| (replica.incarnation, replica.term))
 }
 

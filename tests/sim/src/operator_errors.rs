@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_checker::history::Fault;
 use flotilla_client::{Client, GroupState, Registry};
 use flotilla_env::{Environment, Rng};
 use flotilla_node::{Node, NodeOptions, error_chain};
@@ -22,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::disk::SimDisk;
 use crate::host::Crash;
 use crate::net::{HostId, HostNetwork, address, peer_address};
-use crate::observe::{self, Digests};
+use crate::observe;
 use crate::run::RunError;
 use crate::world::World;
 
@@ -117,20 +116,14 @@ pub async fn run(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
     let at_ns = world.stopwatch.now_ns();
     duplicate_identities(world, client, &rng).await.map_err(violation)?;
     return_after_replacement(world, client, &rng).await.map_err(violation)?;
-    world.record_fault(Fault {
-        at_ns,
-        until_ns: Some(world.stopwatch.now_ns()),
-        kind: "operator_errors".to_owned(),
-        nodes: world.host_ids(),
-        detail: "duplicate ids, a duplicate address and a replaced disk".to_owned(),
-        evidence: "every unmanaged node exited".to_owned(),
-    });
+    let detail = "duplicate ids, a duplicate address and a replaced disk";
+    world.record_fault(at_ns, "operator_errors", &world.host_ids(), detail, "every unmanaged node exited");
     Ok(())
 }
 
 async fn duplicate_identities(world: &Arc<World>, client: &Client, rng: &Rng) -> Result<(), String> {
     let before = wait_for_registry(client, "the controller answers", |_| true).await?;
-    let leader = || observe::find_leader(&observe::poll_nodes(world, Digests::Skip), 0).map(|(node, _)| node);
+    let leader = || observe::leader(world, 0);
     let other_than_leader = || {
         let others: Vec<HostId> = world.host_ids().into_iter().filter(|id| Some(*id) != leader()).collect();
         rng.one_of(&others)
@@ -214,7 +207,7 @@ async fn return_after_replacement(world: &Arc<World>, client: &Client, rng: &Rng
 
     successor.stop().await;
     world.host(id).disk.crash(Crash::Kill);
-    world.wipe_disk(id);
+    world.host(id).disk.wipe();
     world.start(id);
     let is_back = |registry: &Registry| registry.node(id).is_some_and(|record| record.address == address(id));
     wait_for_registry(client, "the node is back on its own host", is_back).await.map(drop)
@@ -233,9 +226,7 @@ pub async fn bootstrap_again(world: &Arc<World>, client: &Client) -> Result<(), 
     let controllers = registry.group(0).map_or(&[][..], |group| &group.replicas);
     let keeps_quorum =
         2 * controllers.iter().filter(|replica| replica.node >= old).count() > controllers.len();
-    for id in world.host_ids() {
-        world.crash(id, Crash::Kill);
-    }
+    world.kill_all();
     let start_wiped = async |listed: u64| {
         let mut unmanaged_nodes = Vec::new();
         for id in 1..old {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_checker::history::{Fault, NodeView};
+use flotilla_checker::history::NodeView;
 use flotilla_client::Client;
 use flotilla_env::Rng;
 use flotilla_shardkv::KvLimits;
@@ -84,14 +84,8 @@ pub(crate) async fn run(world: &Arc<World>, client: &Client) -> Result<(), RunEr
     }
     let is_truthful = Box::pin(availability::check_healthy_implies_writable(world, client)).await;
     is_truthful.map_err(|reason| violation("health", reason))?;
-    world.record_fault(Fault {
-        at_ns,
-        until_ns: Some(world.stopwatch.now_ns()),
-        kind: "partial_failure".to_owned(),
-        nodes: faults.into_keys().collect(),
-        detail: detail.clone(),
-        evidence: "the faults lasted through the checks".to_owned(),
-    });
+    let nodes = Vec::from_iter(faults.into_keys());
+    world.record_fault(at_ns, "partial_failure", &nodes, &detail, "the faults lasted through the checks");
 
     heal(world);
     let after_healing = |checker, reason| RunError::new(checker, format!("after healing {detail}: {reason}"));

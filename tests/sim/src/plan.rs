@@ -14,7 +14,6 @@ use flotilla_shardkv::KvLimits;
 use flotilla_workload as workload;
 
 use crate::continuous::Scenario;
-use crate::host_disk::{random_sizes, random_sync_latency_ms};
 use crate::net::LinkFaults;
 use crate::objstore::ObjectStoreFaults;
 use flotilla_env::Rng;
@@ -44,8 +43,9 @@ pub enum FaultClass {
     Store,
 }
 
-/// All fault classes. Do not reorder them, because that would change the plans of recorded seeds.
-pub const FAULT_CLASSES: [FaultClass; 10] = [
+/// The classes that are drawn from the plan's main RNG. Changing this list would change the plans of recorded
+/// seeds, so classes added later use a forked RNG.
+const BASE_CLASSES: [FaultClass; 9] = [
     FaultClass::Crash,
     FaultClass::Pause,
     FaultClass::Partition,
@@ -55,12 +55,7 @@ pub const FAULT_CLASSES: [FaultClass; 10] = [
     FaultClass::Wipe,
     FaultClass::Clock,
     FaultClass::Failpoints,
-    FaultClass::Store,
 ];
-
-/// The number of leading `FAULT_CLASSES` that are drawn from the plan's main RNG. Classes added later use a
-/// forked RNG, so that recorded seeds keep their plans.
-const BASE_CLASS_COUNT: usize = 9;
 
 /// The default of the cluster setting `watch-keep`.
 const DEFAULT_RETENTION: Duration = Duration::from_secs(600);
@@ -271,6 +266,11 @@ pub struct Overrides {
 }
 
 impl Overrides {
+    /// Returns the command that runs `seed` with these overrides.
+    pub fn repro_command(&self, seed: u64) -> String {
+        format!("flotilla-sim --seed {seed}{}", self.to_flags())
+    }
+
     /// Formats the overrides as command-line flags, each preceded by a space.
     pub fn to_flags(&self) -> String {
         let mut args = String::new();
@@ -428,7 +428,7 @@ impl SimPlan {
             random_link_faults(&rng.fork("weather", 0))
         };
         let link_faults =
-            if classes.contains(&FaultClass::Network) { link_faults } else { LinkFaults::none() };
+            if classes.contains(&FaultClass::Network) { link_faults } else { LinkFaults::default() };
         let fault_duration = Duration::from_millis(overrides.faults_ms.unwrap_or(rng.range(8_000, 25_000)));
         let fault_interval_ms_max = rng.one_of(&[500, 1_500, 4_000]);
         let clients = usize::try_from(rng.range(2, 10)).unwrap_or(4);
@@ -556,6 +556,23 @@ fn random_admin_weights(rng: &Rng) -> [u32; 4] {
     [1, 1, 3, 5 * u32::from(rng.fork("replica changes", 0).permille(333))]
 }
 
+/// Returns the size of each node's disk during the fault phase. Most seeds have no limits.
+pub(crate) fn random_sizes(plan: &SimPlan) -> Vec<Option<u64>> {
+    // With this number, the newer regression seeds draw no sizes.
+    let rng = Rng::new(plan.seed).fork("disk sizes", 80);
+    // The older regression seeds have neither transaction clients nor watchers.
+    let is_ordinary = plan.txn_clients + plan.watchers > 0 && !plan.operator_errors;
+    let has_sizes = is_ordinary && !plan.classes.is_empty() && plan.nodes > 3 && rng.permille(400);
+    let sizes = [Some(256 << 10), Some(256 << 10), Some(512 << 10), Some(4 << 20), None];
+    (0..plan.nodes).map(|_| sizes[rng.index(sizes.len())].filter(|_| has_sizes)).collect()
+}
+
+/// Returns a random range for the fsync latency of a healthy disk.
+fn random_sync_latency_ms(rng: &Rng) -> (u64, u64) {
+    let slowest = rng.one_of(&[0, 0, 1, 5]);
+    (0, slowest)
+}
+
 /// Draws 0 in half of the seeds, and otherwise 2 to `count_max`.
 fn random_count(rng: &Rng, count_max: u64) -> usize {
     if rng.permille(500) { usize::try_from(rng.range(2, count_max)).unwrap_or(2) } else { 0 }
@@ -573,11 +590,11 @@ fn random_members(rng: &Rng, nodes: u64) -> Vec<u64> {
 fn random_classes(rng: &Rng) -> BTreeSet<FaultClass> {
     match rng.below(5) {
         0 => BTreeSet::new(),
-        1 => rng.pick(&FAULT_CLASSES[..BASE_CLASS_COUNT]).copied().into_iter().collect(),
+        1 => rng.pick(&BASE_CLASSES).copied().into_iter().collect(),
         _ => {
             // All classes have the same probability, which varies between seeds.
             let permille = rng.range(200, 800);
-            FAULT_CLASSES[..BASE_CLASS_COUNT].iter().copied().filter(|_| rng.permille(permille)).collect()
+            BASE_CLASSES.iter().copied().filter(|_| rng.permille(permille)).collect()
         }
     }
 }

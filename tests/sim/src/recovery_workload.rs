@@ -111,7 +111,7 @@ pub(crate) async fn lose_quorum_and_recover(
         let controller = serving.groups.iter().find(|group| group.gid == 0).and_then(|group| group.survivor);
         world.list_as_controller(controller.map_or(survivors[0], |replica| replica.node));
         return_and_expect_exit(world, rng.one_of(&Vec::from_iter(lost.iter().copied()))).await?;
-        lost.iter().for_each(|host| drop(world.wipe_disk(*host)));
+        lost.iter().for_each(|host| world.host(*host).disk.wipe());
     }
     world.ignore_hosts(BTreeSet::new());
     heal(world);
@@ -253,7 +253,7 @@ async fn apply_offline(
         if is_interrupted {
             disk.detach_after(rng.range(0, 12));
         }
-        result = recover_controller_on(disk.dir(), plan, env, opened, LogWriterMode::Task).await;
+        result = recover_controller_on(&world.host(node).dir, plan, env, opened, LogWriterMode::Task).await;
         disk.crash(Crash::PowerCut);
     }
     world.start(node);

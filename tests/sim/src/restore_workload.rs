@@ -24,7 +24,6 @@ use flotilla_checker::history::{ByteString, NodeView};
 use flotilla_checker::invariants::dump_consistency::{DumpContents, LOCK_KEY};
 use flotilla_client::{Client, ClientError, ErrorKind, ScanRange, WatchCursor, WatchItem, WatchOptions};
 use flotilla_env::Environment;
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
 use flotilla_shardkv::ShardKv;
@@ -36,7 +35,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::host::Crash;
 use crate::migration_workload::{self, read_dump};
-use crate::net::{HostId, address};
+use crate::net::{HostId, address, connect};
 use crate::observe::Digests;
 use crate::queues::{self, may_be_garbage};
 use crate::run::{RunError, bootstrap, heal, wait_for_convergence, write_to_every_shard};
@@ -67,7 +66,7 @@ pub(crate) async fn wipe_and_restore(
     let rng = world.rng.fork("restore", 0);
     let old_cursor = Box::pin(current_cursor(old)).await?;
     world.reset_cluster(u32::try_from(rng.one_of(&[1, 2, 3, 5, 8])).unwrap_or(1));
-    world.host_ids().into_iter().for_each(|id| world.start(id));
+    world.start_all();
     let groups = usize::try_from(rng.range(1, world.plan.groups.len() as u64)).unwrap_or(1);
     let client = bootstrap(world, context, groups).await?;
     // This watch starts the feeds of the empty cluster. The restored rows have no events in them.
@@ -144,14 +143,6 @@ struct RestoreWorkload {
     url: String,
 }
 
-/// The result of one restore attempt.
-pub enum RestoreOutcome {
-    /// The restore completed.
-    Done,
-    /// The restore failed or was interrupted, for the given reason.
-    Failed(String),
-}
-
 impl RestoreWorkload {
     /// Makes one to three attempts under faults, killing the coordinating node after a random delay.
     async fn run_with_faults(&mut self) {
@@ -188,10 +179,7 @@ impl RestoreWorkload {
         let deadline = Instant::now() + RESTORE_TIMEOUT;
         loop {
             let node = self.random_node();
-            let reason = match self.restore_via(node).await {
-                RestoreOutcome::Done => return Ok(()),
-                RestoreOutcome::Failed(reason) => reason,
-            };
+            let Err(reason) = self.restore_via(node).await else { return Ok(()) };
             self.world.record_event("restore_attempt_failed", Some(node), &reason);
             if Instant::now() > deadline {
                 return Err(format!("the restore did not complete within {RESTORE_TIMEOUT:?}: {reason}"));
@@ -204,33 +192,29 @@ impl RestoreWorkload {
         self.rng.one_of(&self.world.host_ids())
     }
 
-    async fn restore_via(&self, node: HostId) -> RestoreOutcome {
+    async fn restore_via(&self, node: HostId) -> Result<(), String> {
         let request = RunRequest { url: self.url.clone(), ..RunRequest::default() };
         request_restore(&self.env, node, request).await
     }
 }
 
 /// Sends `request` to `node` and reads its progress stream to the end.
-pub async fn request_restore(env: &Environment, node: HostId, request: RunRequest) -> RestoreOutcome {
-    let service = match env.network.connect(&address(node), ConnectionClass::Client) {
-        Ok(service) => service,
-        Err(error) => return RestoreOutcome::Failed(error.to_string()),
-    };
-    let mut grpc = RestoreServiceClient::new(service);
-    let mut stream = match timeout(PROGRESS_TIMEOUT, grpc.run(request)).await {
-        Ok(Ok(opened)) => opened.into_inner(),
-        Ok(Err(status)) => return RestoreOutcome::Failed(status.message().to_owned()),
-        Err(_) => return RestoreOutcome::Failed("the request timed out".to_owned()),
-    };
+///
+/// # Errors
+/// Describes why the restore failed or was interrupted.
+pub async fn request_restore(env: &Environment, node: HostId, request: RunRequest) -> Result<(), String> {
+    let mut grpc = RestoreServiceClient::new(connect(env, &address(node)));
+    let opened = timeout(PROGRESS_TIMEOUT, grpc.run(request)).await.map_err(|_| "the request timed out")?;
+    let mut stream = opened.map_err(|status| status.message().to_owned())?.into_inner();
     let mut last = RestoreProgress::default();
     loop {
         match timeout(PROGRESS_TIMEOUT, stream.message()).await {
             Ok(Ok(Some(step))) => last = step,
-            Ok(Ok(None)) if last.done => return RestoreOutcome::Done,
-            Ok(Ok(None)) if !last.failure.is_empty() => return RestoreOutcome::Failed(last.failure),
-            Ok(Ok(None)) => return RestoreOutcome::Failed("the stream ended early".to_owned()),
-            Ok(Err(status)) => return RestoreOutcome::Failed(status.message().to_owned()),
-            Err(_) => return RestoreOutcome::Failed(format!("no progress in phase {}", last.phase)),
+            Ok(Ok(None)) if last.done => return Ok(()),
+            Ok(Ok(None)) if !last.failure.is_empty() => return Err(last.failure),
+            Ok(Ok(None)) => return Err("the stream ended early".to_owned()),
+            Ok(Err(status)) => return Err(status.message().to_owned()),
+            Err(_) => return Err(format!("no progress in phase {}", last.phase)),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Runs one seed through its phases: bootstrap, faults, healing, convergence and the final checks.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,17 +32,6 @@ use crate::{
     fault_matrix, final_checks, idle_checks, liveness, nemesis, observe, restore_workload, run_status,
 };
 
-/// The options of one run.
-#[derive(Clone, Debug, Default)]
-pub struct RunOptions {
-    /// The seed.
-    pub seed: u64,
-    /// The overrides of the seed's plan.
-    pub overrides: Overrides,
-    /// The file to write the trace to, if any.
-    pub trace: Option<PathBuf>,
-}
-
 /// The result of one run.
 #[derive(Debug)]
 pub struct RunOutcome {
@@ -54,8 +43,6 @@ pub struct RunOutcome {
     pub hash: (u64, u64),
     /// The simulated duration.
     pub simulated: Duration,
-    /// The number of acknowledged operations.
-    pub acked: u64,
     /// The counters, by name.
     pub counts: BTreeMap<String, u64>,
 }
@@ -87,9 +74,9 @@ pub(crate) const FIRST_READER_CLIENT: u64 = 910;
 ///
 /// # Errors
 /// Fails if the matrix case is unknown, or if the runtime or the trace file cannot be created.
-pub fn run(options: &RunOptions) -> anyhow::Result<RunOutcome> {
-    let mut plan = SimPlan::from_seed(options.seed, &options.overrides);
-    let case = match &options.overrides.case {
+pub fn run(seed: u64, overrides: &Overrides, trace_file: Option<&Path>) -> anyhow::Result<RunOutcome> {
+    let mut plan = SimPlan::from_seed(seed, overrides);
+    let case = match &overrides.case {
         Some(name) => {
             Some(MatrixCase::from_name(name).with_context(|| format!("unknown fault matrix case {name:?}"))?)
         }
@@ -103,18 +90,17 @@ pub fn run(options: &RunOptions) -> anyhow::Result<RunOutcome> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
-        .rng_seed(tokio::runtime::RngSeed::from_bytes(&options.seed.to_le_bytes()))
+        .rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()))
         .build()?;
     let run = RunInfo {
         kind: "sim".to_owned(),
-        seed: Some(options.seed),
-        command: format!("flotilla-sim --seed {}{}", options.seed, options.overrides.to_flags()),
+        seed: Some(seed),
+        command: overrides.repro_command(seed),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         params: plan.describe(),
     };
     let outcome = runtime.block_on(async {
-        let trace = Arc::new(Trace::new(options.trace.as_deref())?);
-        let world = World::new(plan, trace, PathBuf::from("/sim"));
+        let world = World::new(plan, Trace::new(trace_file)?);
         run_status::set_world(&world);
         world.history.put(HistoryLine::Run(run));
         Ok(Box::pin(simulate(world, case)).await)
@@ -169,7 +155,7 @@ impl RunError {
 async fn start_cluster(world: &Arc<World>, context: &WorkloadContext) -> Result<Client, RunError> {
     let plan = &world.plan;
     run_status::enter_phase("bootstrap");
-    world.host_ids().into_iter().for_each(|id| world.start(id));
+    world.start_all();
     let client = bootstrap(world, context, plan.initial_groups).await?;
     Box::pin(crate::growth::start(world, &client)).await;
     Box::pin(crate::resize::start(world, &client)).await;
@@ -310,7 +296,7 @@ async fn inject_faults(
 ) -> Result<(), RunError> {
     let plan = &world.plan;
     let deadline = Instant::now() + world.plan.fault_duration;
-    for ((_, host), bytes) in world.hosts().zip(crate::host_disk::random_sizes(plan)) {
+    for ((_, host), bytes) in world.hosts().zip(crate::plan::random_sizes(plan)) {
         host.disk.set_size(bytes);
     }
     match case {
@@ -387,7 +373,6 @@ pub(crate) fn admin_options(plan: &SimPlan) -> AdminOptions {
         admins: plan.admins,
         first_client: 500,
         groups: plan.groups.clone(),
-        groups_min: 1,
         interval: plan.admin_interval.clone(),
         weights: plan.admin_weights,
         reserved_shards: crate::pins::is_checked(plan).into(),
@@ -424,7 +409,7 @@ pub async fn join_initial_groups(world: &Arc<World>, context: &WorkloadContext, 
 
 /// Removes all faults and starts every node that is down.
 pub fn heal(world: &Arc<World>) {
-    world.net.set_link_faults(LinkFaults::none());
+    world.net.set_link_faults(LinkFaults::default());
     world.net.heal_all();
     world.object_store.set_faults(ObjectStoreFaults::default());
     world.failpoints.set_quiet(true);
@@ -446,10 +431,7 @@ pub fn heal(world: &Arc<World>) {
 pub async fn wait_for_convergence(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
-        let reason = match convergence_problem(world, client).await {
-            None => return Ok(()),
-            Some(reason) => reason,
-        };
+        let Some(reason) = convergence_problem(world, client).await else { return Ok(()) };
         run_status::set_waiting_for(&reason);
         if Instant::now() > deadline {
             return Err(RunError::new(
@@ -533,8 +515,7 @@ fn finish(world: &Arc<World>, healed_ns: Option<u64>) -> RunOutcome {
             _ => {}
         }
     }
-    let acked = counts.get("acked").copied().unwrap_or(0);
-    RunOutcome { lines, violations, hash: world.trace.hash(), simulated, acked, counts }
+    RunOutcome { lines, violations, hash: world.trace.hash(), simulated, counts }
 }
 
 /// Counts the controller's migration jobs by state and error code, and records a violation for each job that

@@ -37,6 +37,11 @@ pub struct SeedSummary {
 }
 
 impl SeedSummary {
+    /// Returns a counter, which is 0 if the run never counted it.
+    pub fn count(&self, name: &str) -> u64 {
+        self.counts.get(name).copied().unwrap_or(0)
+    }
+
     /// Returns the names of the failed checkers, sorted and without duplicates.
     pub fn failed_checkers(&self) -> Vec<String> {
         let mut failed_checkers: Vec<_> =
@@ -195,7 +200,7 @@ pub struct SeedProcess {
 impl SeedProcess {
     /// Runs a seed. A child that fails to start or prints no summary is reported as a `process` violation.
     pub fn run(&self, seed: u64, overrides: &Overrides, failures_dir: &Path) -> SeedSummary {
-        let repro_command = format!("flotilla-sim --seed {seed}{}", overrides.to_flags());
+        let repro_command = overrides.repro_command(seed);
         let mut command = Command::new(&self.program);
         command.args(["--seed", &seed.to_string(), "--summary"]);
         command.args(["--timeout", &self.timeout.as_secs().to_string()]);
@@ -203,10 +208,6 @@ impl SeedProcess {
         command.env("MIMALLOC_PURGE_DELAY", "-1");
         command.arg("--failures").arg(failures_dir);
         command.args(overrides.to_flags().split_whitespace());
-        Self::wait(command, seed, repro_command)
-    }
-
-    fn wait(mut command: Command, seed: u64, repro_command: String) -> SeedSummary {
         let fail = |message: String| SeedSummary {
             seed,
             violations: vec![("process".to_owned(), message)],
@@ -265,7 +266,7 @@ impl RunnerResults {
         let events = events.map(|event| (event.name.to_owned(), event.description));
         let failpoints =
             failpoint::ALL.iter().filter(|_| self.is_default_run && self.seeds >= FAILPOINT_SEEDS_MIN);
-        // Only Redis clients reserve keys, and a default run has none.
+        // Only Redis clients reserve keys, and few seeds have them.
         let needs_redis = [failpoint::LOST_RESERVATION, failpoint::NEEDLESS_HOLD];
         let failpoints = failpoints.filter(move |name| !needs_redis.contains(*name));
         let failpoints = failpoints.map(|name| (format!("failpoint_{name}"), "this failpoint fired"));

@@ -149,7 +149,7 @@ async fn grow(world: &Arc<World>, client: &Client) -> Result<(), RunError> {
     let present = world.host_ids();
     for id in (1..=nodes).filter(|id| !present.contains(id)) {
         world.set_absent(id, false);
-        world.wipe_disk(id);
+        world.host(id).disk.wipe();
         world.start(id);
     }
     // The new groups leave a quarter of the nodes empty, which the scheduler has to fill.

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{NodeRecord, Register, RegisterRequest};
 use flotilla_proto::identity::with_identity;
@@ -15,7 +14,7 @@ use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{Code, CommandRequest};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::net::{FIRST_CLIENT_HOST, HostId, address, peer_address};
+use crate::net::{FIRST_CLIENT_HOST, HostId, address, connect, peer_address};
 use crate::observe::{self, Digests};
 use crate::world::World;
 use flotilla_env::Rng;
@@ -59,11 +58,8 @@ pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
     };
     let env = world.client_env(REGISTRATION_REPLAY_CLIENT);
     for controller in 1..=world.plan.controllers {
-        let Ok(service) = env.network.connect(&peer_address(controller), ConnectionClass::Client) else {
-            continue;
-        };
         let request = RegisterRequest { register: Some(register.clone()), signed_copy: Vec::new() };
-        let mut grpc = ShardCtrlerServiceClient::new(service);
+        let mut grpc = ShardCtrlerServiceClient::new(connect(&env, &peer_address(controller)));
         // The result is irrelevant; the convergence check detects any lasting effect.
         let _ = timeout(RPC_TIMEOUT, grpc.register(with_identity(request, Some(world.cluster())))).await;
     }
@@ -102,9 +98,8 @@ pub async fn replay_write(world: &Arc<World>, sender: HostId, write: CommandRequ
     // The shard may have moved, so try every group. Those that do not own it refuse.
     for (gid, _) in &world.plan.groups {
         let Some((node, _)) = observe::find_leader(&views, *gid) else { continue };
-        let Ok(service) = env.network.connect(&address(node), ConnectionClass::Client) else { continue };
         let request = CommandRequest { gid: *gid, timeout_ms: SERVER_TIMEOUT_MS, ..write.clone() };
-        let mut grpc = ShardKvServiceClient::new(service);
+        let mut grpc = ShardKvServiceClient::new(connect(&env, &address(node)));
         let response =
             timeout(RPC_TIMEOUT, grpc.command(with_identity(request, Some(world.cluster())))).await;
         let response = response.ok().and_then(Result::ok);

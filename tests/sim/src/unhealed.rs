@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_checker::history::Fault;
 use tokio::time::{Instant, sleep_until};
 
 use crate::disk::Stall;
@@ -29,7 +28,7 @@ impl NodeFaults {
     fn of(world: &World, node: HostId) -> Self {
         Self {
             blocked_links: world.net.blocked_links(node),
-            stall: world.host(node).disk.active_stall(),
+            stall: world.host(node).disk.faults().stall,
             is_paused: world.net.is_paused(node, node),
             is_down: !world.host(node).is_running(),
         }
@@ -76,13 +75,7 @@ pub(crate) async fn run(world: &Arc<World>, deadline: Instant) -> Result<(), Run
     let served = availability::wait_until_serving(world, &nodes).await;
     let elapsed = served
         .map_err(|reason| RunError::new("liveness", format!("with {faults:?} on node {victim}: {reason}")))?;
-    world.record_fault(Fault {
-        at_ns,
-        until_ns: Some(world.stopwatch.now_ns()),
-        kind: "unhealed".to_owned(),
-        nodes: vec![victim],
-        detail: format!("{faults:?}"),
-        evidence: format!("the other nodes served after {elapsed:?}"),
-    });
+    let evidence = format!("the other nodes served after {elapsed:?}");
+    world.record_fault(at_ns, "unhealed", &[victim], &format!("{faults:?}"), &evidence);
     Ok(())
 }

@@ -23,7 +23,7 @@ use flotilla_client::access::{
 };
 use flotilla_client::{Admin, Client, ClientError};
 use flotilla_cloud_migration::CutoverState;
-use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_env::net::GrpcService;
 use flotilla_env::{Environment, Rng};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{AccessRules, ChangeAccessRequest, QueryRequest};
@@ -34,7 +34,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::continuous::Scenario;
-use crate::net::{HostId, address, peer_address};
+use crate::net::{HostId, address, connect, peer_address};
 use crate::plan::SimPlan;
 use crate::run::RunError;
 use crate::schedule_workload::controller_state;
@@ -81,9 +81,7 @@ fn violation(message: impl std::fmt::Display) -> RunError {
 }
 
 fn grpc(env: &Environment, address: &str) -> ShardCtrlerServiceClient<GrpcService> {
-    ShardCtrlerServiceClient::new(
-        env.network.connect(address, ConnectionClass::Client).expect("a valid address"),
-    )
+    ShardCtrlerServiceClient::new(connect(env, address))
 }
 
 /// Returns whether `node` admits `secret`, or `None` if it gives no answer.

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -27,8 +26,8 @@ use crate::clock::SimClock;
 use crate::continuous::chain_log::ChainLog;
 use crate::counters::with_aliases;
 use crate::disk::image::DiskImage;
+use crate::disk::{DiskFaults, SimDisk};
 use crate::host::{Crash, Host, NodeIncarnation, NodeStatus};
-use crate::host_disk::HostDisk;
 use crate::migration_workload::StartedMigration;
 use crate::net::{
     ByteStream, FIRST_CLIENT_HOST, HostId, HostNetwork, SimNet, address, forwarded_address, peer_address,
@@ -97,8 +96,8 @@ pub struct World {
 
 impl World {
     /// Creates a world whose nodes are all down.
-    pub fn new(plan: SimPlan, trace: Arc<Trace>, dir: PathBuf) -> Arc<Self> {
-        Arc::new(Self::build(plan, trace, dir))
+    pub fn new(plan: SimPlan, trace: Trace) -> Arc<Self> {
+        Arc::new(Self::build(plan, Arc::new(trace), "/sim"))
     }
 
     /// Creates the world of another cluster, which shares only the object store, the trace and the time. The
@@ -110,13 +109,13 @@ impl World {
             stopwatch: self.stopwatch.clone(),
             reset: Mutex::new(Some(ClusterReset { cluster, shards: plan.shards })),
             number: self.number + 1,
-            ..Self::build(plan, self.trace.clone(), PathBuf::from("/second"))
+            ..Self::build(plan, self.trace.clone(), "/second")
         });
         self.net.next_cluster.get_or_init(|| (second.number, second.net.clone()));
         second
     }
 
-    fn build(plan: SimPlan, trace: Arc<Trace>, dir: PathBuf) -> Self {
+    fn build(plan: SimPlan, trace: Arc<Trace>, dir: &str) -> Self {
         let rng = Rng::new(plan.seed).fork("world", 0);
         let net = SimNet::new(rng.fork("net", 0), trace.clone());
         let failpoints = match plan.classes.contains(&FaultClass::Failpoints) {
@@ -128,8 +127,14 @@ impl World {
         }
         plan.forced_failpoints.iter().for_each(|name| failpoints.force(name));
         let host = |id| {
-            let disk = HostDisk::new(dir.join(format!("n{id}")), rng.fork("disk", id), &plan);
-            (id, Host::new(Arc::new(SimClock::random(&plan, &rng, &trace, id)), disk))
+            let disk = SimDisk::new(rng.fork("disk", id));
+            disk.set_baseline_faults(DiskFaults {
+                sync_ms: plan.sync_ms,
+                fake_fsync: plan.fake_fsync,
+                ..DiskFaults::default()
+            });
+            let clock = Arc::new(SimClock::random(&plan, &rng, &trace, id));
+            (id, Host::new(clock, disk, format!("{dir}/n{id}").into()))
         };
         let hosts = (1..=plan.nodes).map(host).collect();
         Self {
@@ -272,6 +277,11 @@ impl World {
         self.start_with(id, options);
     }
 
+    /// Starts every node that is down.
+    pub fn start_all(self: &Arc<Self>) {
+        self.host_ids().into_iter().for_each(|id| self.start(id));
+    }
+
     /// Runs `flotilla init` on the node of host `id` until the cluster exists.
     pub async fn init_cluster(self: Arc<Self>, id: HostId) {
         loop {
@@ -322,7 +332,7 @@ impl World {
             }
             Ok(node) => {
                 drop(state);
-                spawn_crash(node);
+                tokio::spawn(node.crash());
             }
             Err(error) if is_current => {
                 state.status = NodeStatus::Down;
@@ -353,10 +363,17 @@ impl World {
         handle.token.cancel();
         host.disk.crash(crash);
         if let NodeStatus::Up(node, _) = status {
-            spawn_crash(*node);
+            tokio::spawn(node.crash());
         }
         self.record_event("crashed", Some(id), if crash == Crash::Kill { "killed" } else { "lost power" });
         true
+    }
+
+    /// Kills every node.
+    pub fn kill_all(&self) {
+        for id in self.host_ids() {
+            self.crash(id, Crash::Kill);
+        }
     }
 
     /// Stops a node gracefully in the background. Returns `false` if it is not up.
@@ -411,31 +428,11 @@ impl World {
         self.host(id).process.set_paused(false);
     }
 
-    /// Injects a random fault into a host's disk and returns its kind and a description.
-    pub fn inject_disk_fault(&self, id: HostId, rng: &Rng) -> (&'static str, String) {
-        self.host(id).disk.inject_fault(rng)
-    }
-
-    /// Removes the fault from a host's disk.
-    pub fn heal_disk(&self, id: HostId) {
-        self.host(id).disk.heal();
-    }
-
-    /// Erases the disk of a host whose node is down, and returns a description.
-    pub fn wipe_disk(&self, id: HostId) -> String {
-        self.host(id).disk.wipe()
-    }
-
     /// Reverts the disk of a host whose node is down, and lets the invariants expect its older state.
     pub fn revert_disk(&self, id: HostId, image: DiskImage) {
-        self.host(id).disk.revert(image);
+        self.host(id).disk.set_image(image);
         self.invariants.lock().on_disk_rollback(id);
         self.record_event("disk_rolled_back", Some(id), "");
-    }
-
-    /// Corrupts a file on a host whose node is down, and returns a description.
-    pub fn corrupt_disk(&self, id: HostId, rng: &Rng) -> String {
-        self.host(id).disk.corrupt(rng)
     }
 
     /// Acts as the operator of one host: restarts its node if it has exited, failed to start or has failed
@@ -491,8 +488,8 @@ impl World {
     }
 
     fn replace_disk(&self, id: HostId) {
-        let detail = self.host(id).disk.wipe();
-        self.record_event("disk_replaced", Some(id), &detail);
+        self.host(id).disk.wipe();
+        self.record_event("disk_replaced", Some(id), "all files erased");
     }
 
     fn new_incarnation(&self, id: HostId, incarnation: u64, clock: &Arc<SimClock>) -> NodeIncarnation {
@@ -548,7 +545,7 @@ impl World {
         NodeOptions {
             node: NodeId(id),
             cluster: self.cluster(),
-            dir: self.host(id).disk.dir().to_owned(),
+            dir: self.host(id).dir.clone(),
             listen: address(id).parse().expect("a node's address is a valid socket address"),
             advertise: (self.number > 0).then(|| forwarded_address(id, self.number)),
             peer_listen: None,
@@ -574,11 +571,19 @@ impl World {
         self.history.put(HistoryLine::Event(Event { at_ns, name, node, gid: None, shard: None, detail }));
     }
 
-    /// Records a fault in the history, the trace and the counters.
-    pub fn record_fault(&self, fault: Fault) {
-        self.count(&format!("fault_{}", fault.kind), 1);
-        self.trace.record(&("fault", &fault.kind, &fault.nodes, &fault.detail));
-        self.history.put(HistoryLine::Fault(fault));
+    /// Records a fault that began at `at_ns` and ends now in the history, the trace and the counters.
+    /// `evidence` describes its effect.
+    pub fn record_fault(&self, at_ns: u64, kind: &str, nodes: &[HostId], detail: &str, evidence: &str) {
+        self.count(&format!("fault_{kind}"), 1);
+        self.trace.record(&("fault", kind, nodes, detail));
+        self.history.put(HistoryLine::Fault(Fault {
+            at_ns,
+            until_ns: Some(self.stopwatch.now_ns()),
+            kind: kind.to_owned(),
+            nodes: nodes.to_vec(),
+            detail: detail.to_owned(),
+            evidence: evidence.to_owned(),
+        }));
     }
 
     /// Records a violation of `checker` at the current time.
@@ -650,9 +655,4 @@ impl World {
     pub fn polls(&self) -> u64 {
         self.polls.load(Ordering::Relaxed)
     }
-}
-
-/// Shuts down the tasks of a node that has already been detached.
-fn spawn_crash(node: Node) {
-    tokio::spawn(node.crash());
 }

@@ -2,7 +2,6 @@
 //!
 //! Which seeds run never depends on the speed of the host. `make sim` runs new ones.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -116,14 +115,14 @@ fn closed_stdout_exits_silently_with_code_2() {
     assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stderr)), (Some(2), "".into()));
 }
 
-fn run_seed<'a>(
-    options: impl Iterator<Item = &'a str>,
-    variables: &BTreeMap<&str, &str>,
-    dir: &Path,
-) -> SeedSummary {
-    let mut command = Command::new(seed_process().program);
-    command.args(options).arg("--summary").arg("--failures").arg(failures_dir());
-    let output = command.envs(variables).current_dir(dir).output().expect("flotilla-sim runs");
+/// Runs one seed with the space-separated `options`.
+fn run_seed(options: &str) -> SeedSummary {
+    run_seed_with(&mut Command::new(seed_process().program), options)
+}
+
+fn run_seed_with(command: &mut Command, options: &str) -> SeedSummary {
+    command.args(options.split_whitespace()).arg("--summary").arg("--failures").arg(failures_dir());
+    let output = command.output().expect("flotilla-sim runs");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let line = text
         .lines()
@@ -132,17 +131,18 @@ fn run_seed<'a>(
     serde_json::from_str(line).expect("a summary is JSON")
 }
 
+/// Like [`run_seed`], and asserts that the seed passes.
+fn assert_seed_passes(options: &str) -> SeedSummary {
+    let summary = run_seed(options);
+    assert_eq!(summary.violations, [], "{options}");
+    summary
+}
+
 /// Asserts that all `seeds` pass with `flags`, and that each counter in `names` is positive in one of them.
 fn assert_seeds_reach(seeds: RangeInclusive<u64>, flags: &str, names: &[&str]) {
-    let mut counts = BTreeMap::<String, u64>::new();
-    for seed in seeds {
-        let options = format!("--seed {seed} {flags}");
-        let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
-        assert_eq!(summary.violations, [], "{options}");
-        summary.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
-    }
+    let summaries: Vec<_> = seeds.map(|seed| assert_seed_passes(&format!("--seed {seed} {flags}"))).collect();
     for name in names {
-        assert!(counts.get(*name) > Some(&0), "no seed reached {name}: {counts:?}");
+        assert!(summaries.iter().any(|it| it.count(name) > 0), "no seed reached {name}: {summaries:?}");
     }
 }
 

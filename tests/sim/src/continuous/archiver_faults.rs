@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_checker::history::Fault;
 use http::{Method, Request};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -53,12 +52,5 @@ async fn delay_commit(world: &World, deadline: Instant) {
     };
     drop(timeout_at(deadline.min(Instant::now() + PAUSE_DURATION_MAX), deliver).await);
     world.resume(node);
-    world.record_fault(Fault {
-        at_ns,
-        until_ns: Some(world.stopwatch.now_ns()),
-        kind: "pause".to_owned(),
-        nodes: vec![node],
-        detail: "the archiver".to_owned(),
-        evidence: format!("it was writing {key}"),
-    });
+    world.record_fault(at_ns, "pause", &[node], "the archiver", &format!("it was writing {key}"));
 }

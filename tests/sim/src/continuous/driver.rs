@@ -21,8 +21,8 @@ use super::{CHECKER, Cluster, POLL_INTERVAL, PREFIX, Scenario, TIME_LIMIT, newes
 use crate::host::Crash;
 use crate::liveness::key_in_shard;
 use crate::migration_workload::{MigrationWorkload, url};
-use crate::observe::{self, Digests};
-use crate::restore_workload::{RestoreOutcome as RequestOutcome, request_restore};
+use crate::observe;
+use crate::restore_workload::request_restore;
 use crate::run::RunError;
 use crate::schedule_workload::controller_state;
 use crate::world::{CLUSTER, World};
@@ -293,8 +293,7 @@ impl<'a> Driver<'a> {
 
     /// Kills and restarts the leader of a group, unless the run has no faults.
     async fn kill_leader(&self, world: &Arc<World>, gid: u64) {
-        let views = observe::poll_nodes(world, Digests::Skip);
-        if let Some((node, _)) = observe::find_leader(&views, gid)
+        if let Some(node) = observe::leader(world, gid)
             && !world.plan.classes.is_empty()
             && world.crash(node, Crash::Kill)
         {
@@ -306,8 +305,7 @@ impl<'a> Driver<'a> {
     /// Sends `request` to a random node of the target, and returns whether it has succeeded.
     async fn request(&self, request: RunRequest) -> bool {
         let node = self.rng.one_of(&self.target.world.host_ids());
-        let outcome = Box::pin(request_restore(&self.env, node, request)).await;
-        let RequestOutcome::Failed(reason) = outcome else { return true };
+        let Err(reason) = Box::pin(request_restore(&self.env, node, request)).await else { return true };
         self.back_off(reason).await;
         false
     }

@@ -89,7 +89,7 @@ pub(crate) async fn run(
     let target = world.second_cluster(target_plan(&world.plan));
     let _tasks = run::spawn_background_tasks(&target);
     let phases = async {
-        target.host_ids().into_iter().for_each(|id| target.start(id));
+        target.start_all();
         // The operator's client does not follow the cutover.
         let source = Cluster { world: world.clone(), client: client.admin().client().clone() };
         let client = Box::pin(run::bootstrap(&target, &target.workload_context(), usize::MAX)).await?;

@@ -39,6 +39,10 @@ pub struct DiskState {
     pub image: DiskImage,
     pub rng: Rng,
     pub faults: DiskFaults,
+    /// See `SimDisk::set_baseline_faults`.
+    pub baseline_faults: DiskFaults,
+    /// See `SimDisk::was_corrupted`.
+    pub was_corrupted: bool,
     /// See `SimDisk::set_size`.
     pub size_bytes: Option<u64>,
     pub incarnation: u64,
@@ -58,6 +62,8 @@ impl DiskState {
             image: DiskImage::default(),
             rng,
             faults: DiskFaults::default(),
+            baseline_faults: DiskFaults::default(),
+            was_corrupted: false,
             size_bytes: None,
             incarnation: 0,
             operations_left: None,
@@ -75,12 +81,6 @@ impl DiskState {
         self.operations_left = None;
         self.cached_checkpoint = None;
         self.locks.clear();
-    }
-
-    /// Detaches the current incarnation and erases all files.
-    pub fn wipe(&mut self) {
-        self.detach();
-        self.image = DiskImage::default();
     }
 
     fn update_hash(&mut self, operation: &str, number: u64) {
@@ -176,7 +176,7 @@ impl DiskHandle {
     }
 
     /// Waits for the simulated latency of a log write, and for any stall to end.
-    pub async fn io_delay(self) {
+    pub async fn delay_log_write(self) {
         loop {
             let (wait, stalled) = self.next_delay();
             if !wait.is_zero() {

@@ -120,7 +120,7 @@ fn next_record(wal: &mut Bytes) -> Option<WriteBatch> {
     while body.has_remaining() {
         let kind = body.get_u8();
         let length = body.get_u32_le() as usize;
-        let (key, value) = sst::get_entries(body.split_to(length))?.pop()?;
+        let (key, value) = sst::decode_block(body.split_to(length))?.pop()?;
         match (kind, value) {
             (0, Some(value)) => batch.put(key, value),
             (0, None) => batch.delete(key),

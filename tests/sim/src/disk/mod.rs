@@ -14,6 +14,7 @@
 //!
 //! * [`image`] is the file system with its page cache. `handle` adds crashes and I/O faults.
 //! * `sst`, `database`, `log` and `data` are the storage engines. [`corruption`] damages files at rest.
+//! * `faults` chooses and injects the faults.
 //!
 //! Not modelled: reordering of writes within a file, read errors, read latency, and RocksDB's background work
 //! other than the timing of flushes.
@@ -30,6 +31,7 @@ use parking_lot::Mutex;
 pub mod corruption;
 mod data;
 mod database;
+mod faults;
 mod handle;
 pub mod image;
 mod log;
@@ -89,12 +91,6 @@ pub struct SimDisk {
     state: Arc<Mutex<DiskState>>,
 }
 
-impl std::fmt::Debug for SimDisk {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SimDisk").finish_non_exhaustive()
-    }
-}
-
 impl SimDisk {
     /// Creates an empty in-memory disk whose faults are drawn from `rng`.
     pub fn new(rng: Rng) -> Self {
@@ -105,8 +101,7 @@ impl SimDisk {
     pub fn open(&self) -> Arc<dyn Disk> {
         let mut state = self.state.lock();
         state.detach();
-        let handle = DiskHandle { state: self.state.clone(), incarnation: state.incarnation };
-        Arc::new(MemIncarnation { handle })
+        Arc::new(DiskHandle { state: self.state.clone(), incarnation: state.incarnation })
     }
 
     /// Makes every later call of the current incarnation fail, as if the device had been unplugged.
@@ -147,7 +142,7 @@ impl SimDisk {
         self.state.lock().faults.clone()
     }
 
-    /// Returns a copy of the disk's contents. Call it while the node is down.
+    /// Returns a copy of all files, like a snapshot of a virtual machine's disk.
     pub fn image(&self) -> DiskImage {
         self.state.lock().image.clone()
     }
@@ -161,7 +156,8 @@ impl SimDisk {
 
     /// Erases all files.
     pub fn wipe(&self) {
-        self.state.lock().wipe();
+        self.set_image(DiskImage::default());
+        self.state.lock().was_corrupted = false;
     }
 
     /// Flips a bit in a file of `kind` while the node is down. Returns a description, or `None` if there is
@@ -182,7 +178,7 @@ impl SimDisk {
         corruption::truncate(image, kind, rng)
     }
 
-    /// Returns whether a file that was corrupted still exists.
+    /// Returns whether a file that was corrupted still exists. The node may not have read that block yet.
     pub fn has_corrupt_file(&self) -> bool {
         self.state.lock().image.has_corrupt_file()
     }
@@ -228,29 +224,24 @@ pub struct DiskStats {
     pub hash: u64,
 }
 
-/// One node incarnation's view of an in-memory disk.
-struct MemIncarnation {
-    handle: DiskHandle,
-}
-
-impl Disk for MemIncarnation {
+impl Disk for DiskHandle {
     fn open_log(&self, dir: &Path) -> io::Result<Arc<dyn LogEngine>> {
-        Ok(Arc::new(LogDatabase::open(&self.handle, dir)?))
+        Ok(Arc::new(LogDatabase::open(self, dir)?))
     }
 
     fn open_data(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
-        Ok(Arc::new(DataDatabase::open(&self.handle, dir)?))
+        Ok(Arc::new(DataDatabase::open(self, dir)?))
     }
 
     fn open_data_read_only(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
-        Ok(Arc::new(DataDatabase::open_read_only(&self.handle, dir)?))
+        Ok(Arc::new(DataDatabase::open_read_only(self, dir)?))
     }
 
     fn files(&self) -> &dyn FileSystem {
-        &self.handle
+        self
     }
 
     fn io_delay(&self) -> BoxFuture<'static, ()> {
-        Box::pin(self.handle.clone().io_delay())
+        Box::pin(self.clone().delay_log_write())
     }
 }

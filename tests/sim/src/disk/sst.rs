@@ -76,7 +76,8 @@ pub fn decode(file: &Bytes) -> Option<(Vec<SstEntry>, Vec<CorruptRange>)> {
     Some((entries, corrupt_ranges))
 }
 
-fn decode_block(mut block: Bytes) -> Option<Vec<SstEntry>> {
+/// Decodes consecutive entries written by [`put_entry`].
+pub fn decode_block(mut block: Bytes) -> Option<Vec<SstEntry>> {
     let mut entries = Vec::new();
     while block.has_remaining() {
         let key = get_bytes(&mut block)?;
@@ -101,11 +102,6 @@ pub fn put_entry(buffer: &mut Vec<u8>, key: &Bytes, value: Option<&Bytes>) {
 /// Returns the number of bytes that [`put_entry`] appends.
 pub fn entry_bytes(key: &Bytes, value: Option<&Bytes>) -> usize {
     4 + key.len() + 1 + value.map_or(0, |value| 4 + value.len())
-}
-
-/// Decodes consecutive entries written by [`put_entry`].
-pub fn get_entries(bytes: Bytes) -> Option<Vec<SstEntry>> {
-    decode_block(bytes)
 }
 
 fn put_bytes(buffer: &mut Vec<u8>, bytes: &[u8]) {

@@ -10,6 +10,7 @@ use http_body_util::{BodyExt as _, Full};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
@@ -80,6 +81,14 @@ impl Drop for Connection {
 }
 
 impl Connection {
+    /// Returns the sender and the receiver of a message.
+    fn ends(&self, direction: Direction) -> (HostId, HostId) {
+        match direction {
+            Direction::ToServer => (self.client, self.server),
+            Direction::ToClient => (self.server, self.client),
+        }
+    }
+
     /// Waits until a frame can be delivered, or fails if the connection breaks first.
     pub async fn wait_deliverable(&self, direction: Direction) -> Result<(), CallError> {
         tokio::select! {
@@ -91,26 +100,20 @@ impl Connection {
 
     /// Waits until a frame can be delivered. The caller must watch `broken` itself.
     pub async fn wait_unblocked(&self, direction: Direction) {
-        match direction {
-            Direction::ToServer => self.net.wait_unblocked(self.id, self.client, self.server).await,
-            Direction::ToClient => self.net.wait_unblocked(self.id, self.server, self.client).await,
-        }
+        let (from, to) = self.ends(direction);
+        self.net.wait_unblocked(self.id, from, to).await
     }
 
     /// Draws the latency of the next frame.
     pub fn latency(&self, direction: Direction) -> Duration {
-        match direction {
-            Direction::ToServer => self.net.latency(self.client, self.server),
-            Direction::ToClient => self.net.latency(self.server, self.client),
-        }
+        let (from, to) = self.ends(direction);
+        self.net.latency(from, to)
     }
 
     /// Waits until the next chunk of a frame with `bytes` left has been sent, and returns its size.
     pub async fn transmit(&self, direction: Direction, bytes: usize) -> usize {
-        match direction {
-            Direction::ToServer => self.net.transmit(self.client, self.server, bytes).await,
-            Direction::ToClient => self.net.transmit(self.server, self.client, bytes).await,
-        }
+        let (from, to) = self.ends(direction);
+        self.net.transmit(from, to, bytes).await
     }
 
     /// Records the arrival of a frame in the trace, the message log and the write capture.
@@ -130,7 +133,7 @@ impl Connection {
     fn record(&self, direction: Direction, sent_ns: u64, arrived_ns: Option<u64>, bytes: usize) {
         let node = |host: HostId| if host >= super::FIRST_CLIENT_HOST { 0 } else { host };
         let is_request = direction == Direction::ToServer;
-        let (from, to) = if is_request { (self.client, self.server) } else { (self.server, self.client) };
+        let (from, to) = self.ends(direction);
         let from = node(from);
         let to = node(to);
         let method = self.method.clone();
@@ -304,11 +307,13 @@ async fn unary(
         send_duplicate(conn.clone(), server.clone(), parts.clone(), data.clone());
     }
     conn.record_arrival(Direction::ToServer, sent_ns, &data);
-    let mut served = AbortOnDrop(serve(server, Request::from_parts(parts, Body::new(Full::new(data)))));
+    let request = Request::from_parts(parts, Body::new(Full::new(data)));
+    // The server's task is aborted if the caller drops the call, like an HTTP/2 stream reset.
+    let mut served = AbortOnDropHandle::new(serve(server, request));
     let reply = tokio::select! {
         biased;
         () = conn.broken.cancelled() => return Err(reset_error()),
-        reply = &mut served.0 => reply,
+        reply = &mut served => reply,
     };
     // The server crashed or timed out without replying. Wait for the connection to break.
     let Ok(Some(reply)) = reply else {
@@ -373,13 +378,4 @@ fn serve(server: Server, request: Request<Body>) -> JoinHandle<Option<BufferedRe
             buffered = work => buffered.ok().flatten(),
         }
     })
-}
-
-/// Aborts the server's task when the caller drops the call, like an HTTP/2 stream reset.
-struct AbortOnDrop(JoinHandle<Option<BufferedResponse>>);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }

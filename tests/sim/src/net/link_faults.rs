@@ -25,9 +25,9 @@ pub struct LinkFaults {
     pub reset_permyriad: u64,
 }
 
-impl LinkFaults {
+impl Default for LinkFaults {
     /// Returns a fault-free local network.
-    pub fn none() -> Self {
+    fn default() -> Self {
         Self {
             latency_us_min: 100,
             latency_us_max: 1_000,
@@ -39,7 +39,9 @@ impl LinkFaults {
             reset_permyriad: 0,
         }
     }
+}
 
+impl LinkFaults {
     /// Draws the latency of one frame.
     pub(super) fn latency(&self, rng: &Rng, extra_delay: Duration) -> Duration {
         let base = rng.micros(self.latency_us_min, self.latency_us_max.max(self.latency_us_min));

@@ -36,6 +36,9 @@ mod write_capture;
 
 use std::sync::Arc;
 
+use flotilla_env::Environment;
+use flotilla_env::net::{ConnectionClass, GrpcService};
+
 pub(crate) use byte_stream::ByteStream;
 pub use endpoint::HostNetwork;
 pub use link_faults::LinkFaults;
@@ -60,6 +63,11 @@ pub fn address(node: HostId) -> String {
 /// Returns the peer address of a node, which is the default for its client address.
 pub fn peer_address(node: HostId) -> String {
     format!("{}:7400", ip(node))
+}
+
+/// Returns a connection from the host of `env` to `address`, for a gRPC stub.
+pub fn connect(env: &Environment, address: &str) -> GrpcService {
+    env.network.connect(address, ConnectionClass::Client).expect("a node's address is valid")
 }
 
 /// Returns the client address that a node of a later cluster advertises. Each cluster has its own network

@@ -45,6 +45,7 @@ pub struct SimNet {
     changed: Notify,
 }
 
+#[derive(Default)]
 pub(super) struct NetState {
     servers: BTreeMap<String, Server>,
     /// Two hosts whose names lead to each other.
@@ -114,32 +115,15 @@ impl NetState {
 impl SimNet {
     /// Creates a network without faults.
     pub fn new(rng: Rng, trace: Arc<Trace>) -> Arc<Self> {
-        let state = NetState {
-            servers: BTreeMap::new(),
-            swapped_names: None,
-            links: BTreeMap::new(),
-            paused: BTreeSet::new(),
-            refuses_relays: false,
-            link_faults: LinkFaults::none(),
-            slow_method: None,
-            calls: BTreeMap::new(),
-            next_call: 0,
-            counts: NetCounters::new(),
-            held: BTreeMap::new(),
-        };
-        let retransmit_rng = rng.fork("resends", 0);
-        let state = Mutex::new(state);
-        let messages = MessageLog::default();
-        let changed = Notify::new();
         Arc::new(Self {
-            state,
+            state: Mutex::default(),
+            retransmit_rng: rng.fork("resends", 0),
             rng,
             trace,
-            messages,
+            messages: MessageLog::default(),
             writes: WriteCapture::default(),
             next_cluster: OnceLock::new(),
-            retransmit_rng,
-            changed,
+            changed: Notify::new(),
         })
     }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   node's S3 client --> SimObjectStore::connect(host) --> s3::Bucket: objects and uploads in memory
-//!                    <-- latency, loss, errors and wrong ETags, according to StoreFaults --
+//!                    <-- latency, loss, errors and wrong ETags, according to ObjectStoreFaults --
 //! ```
 //!
 //! The client is the production code, including the `object_store` crate. Each request takes effect

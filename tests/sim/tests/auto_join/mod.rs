@@ -1,16 +1,14 @@
 //! The controller creates groups as nodes arrive: once, whatever happens to its leader.
 
-use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::{Client, ClientOptions};
+use flotilla_client::{Client, ClientOptions, Registry};
 use flotilla_sim::host::Crash;
 use flotilla_sim::net::address;
 use flotilla_sim::plan::SimPlan;
 use flotilla_sim::world::World;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::scripted;
 
@@ -39,17 +37,13 @@ fn simulate(script: impl AsyncFnOnce(Arc<World>, Client)) {
 
 /// Waits until at least `count` groups have settled, and returns the config in which each group joined.
 async fn wait_for_groups(client: &Client, count: usize) -> Vec<u64> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let registry = client.admin().registry().await.expect("the registry");
+    let has_settled = |registry: &Registry| {
         let groups = &registry.groups[1..];
-        let configs: Vec<u64> = groups.iter().map(|group| group.incarnation).collect();
-        if configs.len() >= count && groups.iter().all(|group| Some(&group.settled) == configs.iter().max()) {
-            return configs;
-        }
-        assert!(Instant::now() < deadline, "{:?}", client.admin().scheduler_status().await);
-        sleep(Duration::from_millis(200)).await;
-    }
+        let latest = groups.iter().map(|group| group.incarnation).max();
+        groups.len() >= count && groups.iter().all(|group| Some(group.settled) == latest)
+    };
+    let registry = scripted::wait_for_registry(client, TIMEOUT, has_settled).await;
+    registry.groups[1..].iter().map(|group| group.incarnation).collect()
 }
 
 /// Waits until the controller's leader has an entry in its log that it has not applied, and returns its node.
@@ -57,15 +51,11 @@ async fn wait_for_proposal(world: &World) -> u64 {
     let leader = scripted::leader(world, 0);
     let controller = world.host(leader).with_node(|node| node.replicas().controller());
     let controller = controller.flatten().expect("a controller replica");
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    let proposal = || {
         let status = controller.status();
-        if status.last_log > status.raft_state.applied {
-            return leader;
-        }
-        assert!(Instant::now() < deadline, "the controller proposed nothing");
-        sleep(Duration::from_millis(2)).await;
-    }
+        (status.last_log > status.raft_state.applied).then_some(leader)
+    };
+    scripted::poll_every(Duration::from_millis(2), "the controller proposes", proposal).await
 }
 
 #[test]
@@ -125,9 +115,8 @@ fn groups_are_created_under_faults_without_exceeding_the_target() {
     for (seed, faults) in [(1, "network,failpoints"), (5, "network,failpoints"), (8, "crash,partition")] {
         let flags = "--auto-join --migrates false --clients 2 --admins 0 --faults-ms 12000";
         let options = format!("--seed {seed} --classes {faults} --with {faults} {flags}");
-        let summary = crate::run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
-        assert_eq!(summary.violations, [], "{options}");
-        created += summary.counts.get("auto_joins_under_faults").unwrap_or(&0);
+        let summary = crate::assert_seed_passes(&options);
+        created += summary.count("auto_joins_under_faults");
     }
     assert!(created > 0, "no group was created before the faults ended");
 }

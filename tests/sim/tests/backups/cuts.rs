@@ -1,27 +1,18 @@
 //! The cuts of a continuous backup, their write pause, and the limit of a group's backlog.
 
-use flotilla_cloud_migration::{BackupSchedule, JobTarget};
-use flotilla_proto::freeze_v1::CutRequest;
 use flotilla_proto::freeze_v1::cut_request::Step;
 use flotilla_proto::kv_v1::command::{Kind, Tick, Write};
 use flotilla_proto::kv_v1::{Archive, Code, Command, Expire, Op, WriteId, op};
-use flotilla_sim::migration_workload::{MigrationWorkload, url};
-use flotilla_sim::schedule_workload::{self, controller_state};
+use flotilla_sim::schedule_workload::controller_state;
 use flotilla_sim::world::World;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{SECOND, simulate};
-use crate::scripted::{freeze, freeze_service, leader_replica, wait_until};
-
-/// Sends a step to the leader of group 1, and returns whether it succeeded.
-async fn send(world: &World, step: Step) -> bool {
-    let response = freeze_service(world, 1).cut(CutRequest { gid: 1, step: Some(step) }).await;
-    response.expect("a response").into_inner().refusal.is_none()
-}
+use super::simulate;
+use crate::scripted::{SECOND, cut_step, freeze, leader_replica, start_continuous_backup};
 
 async fn start_archiving(world: &World, backlog_bytes_max: u64) {
-    assert!(send(world, Step::Archive(Archive { backlog_bytes_max, ..Archive::default() })).await);
+    assert!(cut_step(world, 1, Step::Archive(Archive { backlog_bytes_max, ..Archive::default() })).await);
 }
 
 /// Waits for longer than the interval at which a node checks the backlogs, and returns the number of shards
@@ -34,17 +25,8 @@ async fn archived_after_check(world: &World) -> usize {
 #[test]
 fn points_are_added_during_a_freeze() {
     simulate(2, &[1, 2, 3], async |world, client| {
-        let schedule = BackupSchedule {
-            target: Some(JobTarget { url: url("continuous"), ..JobTarget::default() }),
-            interval_ms: 86_400_000,
-            keep: 1,
-            point_interval_ms: 1000,
-            ..BackupSchedule::default()
-        };
-        let backups = MigrationWorkload::new(world.clone());
-        schedule_workload::set(&backups, 1, Some(schedule)).await.expect("a schedule");
+        start_continuous_backup(&world, "continuous", 86_400_000, 1000).await;
         let chain = || controller_state(&world).0.chain;
-        wait_until("the chain has a base", || chain().filter(|chain| chain.base > 0)).await;
         client.put("key", "value").await.expect("a write");
         freeze(&world, 1, 60 * SECOND).await;
         let first = chain().expect("a chain").number;
@@ -56,8 +38,10 @@ fn points_are_added_during_a_freeze() {
 #[test]
 fn abandoned_write_pause_ends_by_itself() {
     simulate(1, &[1, 2, 3], async |world, client| {
-        assert!(!send(&world, Step::PauseMs(300)).await, "a late step must not start a write pause");
-        assert!(send(&world, Step::DrainMs(3000)).await && send(&world, Step::PauseMs(300)).await);
+        assert!(!cut_step(&world, 1, Step::PauseMs(300)).await, "a late step must not start a write pause");
+        assert!(
+            cut_step(&world, 1, Step::DrainMs(3000)).await && cut_step(&world, 1, Step::PauseMs(300)).await
+        );
         let started = Instant::now();
         client.put("key", "value").await.expect("a write");
         assert!((250..400).contains(&started.elapsed().as_millis()), "paused for {:?}", started.elapsed());
@@ -91,7 +75,9 @@ fn archiving_without_a_continuous_backup_ends_far_below_its_limit() {
 fn paused_renewal_precedes_the_expiry_of_its_key() {
     simulate(1, &[1, 2, 3], async |world, client| {
         client.put_with_ttl("key", "value", 100 * SECOND).await.expect("a write");
-        assert!(send(&world, Step::DrainMs(3000)).await && send(&world, Step::PauseMs(3000)).await);
+        assert!(
+            cut_step(&world, 1, Step::DrainMs(3000)).await && cut_step(&world, 1, Step::PauseMs(3000)).await
+        );
         let now_ms = world.client_env(1).clock.now_ms();
         let id = Some(WriteId { client: u64::MAX, lane: 0, seq: 1, issued_at_ms: now_ms });
         let kind = Some(op::Kind::Expire(Expire { key: "key".into(), ttl_ms: 900_000, expires_at_ms: 0 }));
@@ -101,7 +87,7 @@ fn paused_renewal_precedes_the_expiry_of_its_key() {
         let mut waiting = join_all([renewal, expiry].map(|kind| group.propose(Command { kind: Some(kind) })));
         assert!(timeout(SECOND / 5, &mut waiting).await.is_err(), "the commands did not wait");
 
-        assert!(send(&world, Step::Confirm(true)).await);
+        assert!(cut_step(&world, 1, Step::Confirm(true)).await);
         for response in waiting.await {
             assert_eq!(response.expect("a commit").reply.expect("a reply").code(), Code::Ok);
         }

@@ -1,21 +1,26 @@
 //! The lease of a freeze, the rate limits of a backup, and a dump whose replica is being reopened.
 
 use flotilla_cloud_migration::{JobOptions, JobState};
+use flotilla_proto::freeze_v1::FreezeRequest;
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::kv_v1::Code;
 use flotilla_shardkv::api::freeze::RenewFreeze;
 use flotilla_sim::migration_workload::MigrationWorkload;
 use tokio::time::{Instant, sleep};
 
-use super::{SECOND, simulate};
+use super::simulate;
 use crate::scripted::{
-    FREEZE_ID, freeze, freeze_step, leader_replica, poll_every, wait_for_state, wait_until,
+    FREEZE_ID, SECOND, freeze, freeze_service, leader_replica, poll_every, wait_for_state, wait_until,
 };
 
 #[test]
 fn freeze_expires_unless_renewed() {
     simulate(1, &[1, 2, 3], async |world, client| {
-        let renew = || freeze_step(&world, 1, Step::Renew(RenewFreeze { freeze: FREEZE_ID }));
+        let renew = async || {
+            let step = Some(Step::Renew(RenewFreeze { freeze: FREEZE_ID }));
+            let response = freeze_service(&world, 1).step(FreezeRequest { gid: 1, step }).await;
+            response.expect("a response").into_inner().code()
+        };
         freeze(&world, 1, 3 * SECOND).await;
         for _ in 0..10 {
             sleep(SECOND).await;

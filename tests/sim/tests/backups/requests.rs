@@ -2,7 +2,7 @@
 
 use flotilla_client::GroupId;
 use flotilla_cloud_migration::{JobState, JobTarget};
-use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_env::net::GrpcService;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{Code, Move, MoveRequest};
 use flotilla_proto::identity::with_identity;
@@ -10,16 +10,15 @@ use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClie
 use flotilla_proto::migration_v1::{ChangeCode, StartRequest};
 use flotilla_sim::host::Crash;
 use flotilla_sim::migration_workload::{MigrationWorkload, url};
-use flotilla_sim::net::address;
+use flotilla_sim::net::{address, connect};
 use flotilla_sim::world::World;
 use tokio::time::sleep;
 
-use super::{SECOND, converge, simulate};
-use crate::scripted::{self, leader, wait_for_state};
+use super::{converge, simulate};
+use crate::scripted::{self, SECOND, leader, wait_for_state};
 
 fn connect_to_controller(world: &World) -> GrpcService {
-    let service = world.client_env(1).network.connect(&address(leader(world, 0)), ConnectionClass::Client);
-    service.expect("an address")
+    connect(&world.client_env(1), &address(leader(world, 0)))
 }
 
 #[test]

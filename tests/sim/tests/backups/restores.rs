@@ -9,12 +9,11 @@ use flotilla_proto::kv_v1::command::Kind;
 use flotilla_proto::restore_v1::RunRequest;
 use flotilla_shardkv::api::restore::RestoreRows;
 use flotilla_sim::migration_workload::MigrationWorkload;
-use flotilla_sim::restore_workload::{RestoreOutcome, last_dump, request_restore};
-use flotilla_sim::run;
+use flotilla_sim::restore_workload::{last_dump, request_restore};
 use flotilla_sim::world::World;
 
-use super::{SECOND, converge, simulate};
-use crate::scripted::{leader_replica, poll_every};
+use super::{converge, simulate};
+use crate::scripted::{SECOND, leader_replica, poll_every, start_cluster};
 
 /// Returns the URL of a new backup.
 async fn back_up(world: &Arc<World>) -> String {
@@ -25,18 +24,14 @@ async fn back_up(world: &Arc<World>) -> String {
 /// Replaces the cluster by an empty one, and returns its client.
 async fn reset(world: &Arc<World>, shards: u32) -> Client {
     world.reset_cluster(shards);
-    world.host_ids().into_iter().for_each(|id| world.start(id));
-    let client = Box::pin(run::join_initial_groups(world, &world.workload_context(), 1)).await;
+    let client = start_cluster(world).await;
     converge(world, &client).await;
     client
 }
 
 async fn restore(world: &World, url: &str) -> Result<(), String> {
     let request = RunRequest { url: url.to_owned(), ..RunRequest::default() };
-    match Box::pin(request_restore(&world.client_env(1), 1, request)).await {
-        RestoreOutcome::Done => Ok(()),
-        RestoreOutcome::Failed(reason) => Err(reason),
-    }
+    Box::pin(request_restore(&world.client_env(1), 1, request)).await
 }
 
 #[test]

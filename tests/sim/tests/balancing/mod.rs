@@ -187,7 +187,7 @@ fn nothing_moves_while_a_replica_is_replaced() {
         assert!(registry.group(2).is_some_and(|group| group.change.is_some()), "{registry:?}");
         assert!(cluster.status().await.nodes.iter().all(|node| node.health == "alive"));
         cluster.assert_nothing_moves(Duration::ZERO).await;
-        cluster.world.heal_disk(4);
+        cluster.world.host(4).disk.heal();
         cluster.assert_spreads(&hot, 2).await;
     });
 }

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{
     Code, CommandRequest, CommandStreamRequest, Op, Put, Reply, TaggedCommand, WriteId, op,
 };
-use flotilla_sim::net::{HostId, address};
+use flotilla_sim::net::{HostId, address, connect};
 use flotilla_sim::world::World;
 use tokio::time::sleep;
 
@@ -16,10 +15,10 @@ use crate::scripted;
 
 /// Sends the commands to `node` in one message, and returns the replies in their order.
 pub async fn send(world: &World, node: HostId, commands: Vec<Option<CommandRequest>>) -> Vec<Reply> {
-    let service = world.client_env(1).network.connect(&address(node), ConnectionClass::Client);
+    let service = connect(&world.client_env(1), &address(node));
     let commands = commands.into_iter().zip(0..).map(|(command, tag)| TaggedCommand { tag, command });
     let requests = futures::stream::iter([CommandStreamRequest { commands: commands.collect() }]);
-    let stream = ShardKvServiceClient::new(service.expect("an address")).command_stream(requests).await;
+    let stream = ShardKvServiceClient::new(service).command_stream(requests).await;
     let mut stream = stream.expect("the stream opens").into_inner();
     let mut replies = BTreeMap::new();
     while let Some(message) = stream.message().await.expect("a message") {

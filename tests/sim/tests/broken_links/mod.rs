@@ -15,9 +15,7 @@ use flotilla_sim::plan::SimPlan;
 use flotilla_types::{GroupId, ShardId};
 use tokio::time::{Instant, sleep};
 
-use crate::scripted;
-
-const SECOND: Duration = Duration::from_secs(1);
+use crate::scripted::{self, SECOND};
 
 /// Each node reaches only its two neighbours, so no placement of the leaders would help.
 #[test]

@@ -5,14 +5,13 @@
 use flotilla_cloud_migration::{BackupSchedule, Backups};
 use flotilla_dump::{Base, Point};
 use flotilla_proto::restore_v1::RunRequest;
-use flotilla_sim::host::Crash;
 use flotilla_sim::migration_workload::{MigrationWorkload, url};
 use flotilla_sim::schedule_workload::{self, controller_state};
 use flotilla_types::cluster_version::SUPPORTED;
 use tokio::time::sleep;
 
-use super::scripted::{Cluster, PREFIX, SECOND, restore, source_and_standby, source_and_target};
-use crate::scripted::{poll_every, wait_until};
+use super::scripted::{Cluster, PREFIX, restore, source_and_standby, source_and_target};
+use crate::scripted::{SECOND, poll_every, wait_until};
 
 fn backups(source: &Cluster) -> Backups {
     controller_state(&source.world).0
@@ -36,12 +35,6 @@ fn truncate(source: &Cluster, key: &str) {
     source.world.object_store.damage(key, |bytes| Some(bytes[..bytes.len() / 2].to_vec()));
 }
 
-fn kill(source: &Cluster) {
-    for id in source.world.host_ids() {
-        source.world.crash(id, Crash::Kill);
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn restore_uses_an_older_base_for_a_truncated_and_a_corrupt_dump() {
     let (source, target) = Box::pin(source_and_target(5000, [SUPPORTED; 2])).await;
@@ -55,7 +48,7 @@ async fn restore_uses_an_older_base_for_a_truncated_and_a_corrupt_dump() {
     }
     sleep(2 * SECOND).await;
     assert_eq!(newest_file(&source), files[1]);
-    kill(&source);
+    source.world.kill_all();
     source.world.object_store.damage(&files[0], |bytes| Some(vec![0; bytes.len()]));
     truncate(&source, &files[1]);
     restore(&target, RunRequest { url: url(PREFIX), ..RunRequest::default() }).await.unwrap();
@@ -74,7 +67,7 @@ async fn standby_follows_and_is_promoted_despite_damage_to_what_it_has_already_r
     }
     source.client.put("key", "new").await.unwrap();
     sleep(2 * SECOND).await;
-    kill(&source);
+    source.world.kill_all();
     sleep(23 * SECOND).await;
     restore(&standby, RunRequest { promote: true, ..RunRequest::default() }).await.unwrap();
     assert_eq!(standby.client.get("key").await.unwrap().unwrap().value, "new");

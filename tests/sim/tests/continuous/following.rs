@@ -3,7 +3,6 @@
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use flotilla_admin::cutover;
 use flotilla_client::{
@@ -12,20 +11,15 @@ use flotilla_client::{
 };
 use flotilla_cloud_migration::CutoverState;
 use flotilla_proto::restore_v1::RunRequest;
-use flotilla_sim::host::Crash;
 use flotilla_sim::migration_workload::url;
 use flotilla_sim::net::FIRST_CLIENT_HOST;
 use flotilla_sim::plan::SimPlan;
-use flotilla_sim::schedule_workload::controller_state;
 use flotilla_types::cluster_version::SUPPORTED;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::scripted::{Cluster, restore, source_and_standby, start, start_backup};
-use crate::scripted::poll_every;
-
-const SECOND: Duration = Duration::from_secs(1);
-const MILLISECOND: Duration = Duration::from_millis(1);
+use super::scripted::{Cluster, cut_over, cut_over_until, restore, source_and_standby};
+use crate::scripted::{SECOND, start_continuous_backup};
 
 async fn clusters() -> (Cluster, Cluster) {
     Box::pin(source_and_standby([SUPPORTED; 2])).await
@@ -33,28 +27,6 @@ async fn clusters() -> (Cluster, Cluster) {
 
 async fn connect(cluster: &Cluster, number: u64) -> Client {
     Box::pin(cluster.world.workload_context().connect(number)).await.unwrap()
-}
-
-async fn cut_over(source: &Cluster, standby: &Cluster) {
-    let from = source.client.admin();
-    let to = standby.client.admin();
-    Box::pin(cutover::run(&from, &to, cutover::Options::default(), |_, _| ())).await.unwrap();
-}
-
-/// Runs a cutover, and interrupts it in `state`.
-async fn cut_over_until(source: &Cluster, standby: &Cluster, state: CutoverState) {
-    let has_state = || (controller_state(&source.world).0.cutover_state() == state).then_some(());
-    tokio::select! {
-        biased;
-        () = poll_every(MILLISECOND, "the cutover has its state", has_state) => {}
-        () = cut_over(source, standby) => panic!("the cutover has passed {state:?}"),
-    }
-}
-
-fn kill(cluster: &Cluster) {
-    for id in cluster.world.host_ids() {
-        cluster.world.crash(id, Crash::Kill);
-    }
 }
 
 fn key(number: usize) -> Bytes {
@@ -84,10 +56,10 @@ async fn writes_whose_replies_were_lost_apply_once_in_the_successor() {
     let operator = async {
         sleep(SECOND).await;
         assert_eq!(source.client.count("key").await.unwrap(), 24);
-        cut_over(&source, &standby).await;
+        cut_over(&source, &standby).await.unwrap();
         // A node without a quorum names the successor, but cannot answer the retries.
         sleep(SECOND).await;
-        kill(&source);
+        source.world.kill_all();
         source.world.start(1);
         source.world.net.heal_all();
     };
@@ -141,7 +113,7 @@ async fn calls_locks_scans_and_watches_go_on_in_the_successor() {
             }
         }
     };
-    let done = cut_over(&source, &standby).map(|()| Instant::now());
+    let done = cut_over(&source, &standby).map(|result| result.map(|()| Instant::now()).unwrap());
     let (version, (error, ended_at), done_at) =
         tokio::join!(Box::pin(transaction), Box::pin(ended), Box::pin(done));
     assert_eq!(version.unwrap(), standby.client.get(key(0)).await.unwrap().unwrap().version);
@@ -150,7 +122,7 @@ async fn calls_locks_scans_and_watches_go_on_in_the_successor() {
     assert!(ended_at < done_at + SECOND, "the watch ended {:?} after the cutover", ended_at - done_at);
     assert_eq!(client.admin().registry().await.unwrap().shards, 2, "an admin stays with the source");
 
-    kill(&source);
+    source.world.kill_all();
     while let Some(page) = scan.next_page().await.unwrap() {
         scanned.extend(page);
     }
@@ -187,19 +159,19 @@ async fn client_follows_two_cutovers_also_if_it_starts_after_them() {
     let (first, second) = clusters().await;
     let idle = connect(&first, 1).await;
     idle.put("key", "first").await.unwrap();
-    cut_over(&first, &second).await;
+    cut_over(&first, &second).await.unwrap();
     let plan = SimPlan { seed: 3, shards: 1, ..second.world.plan.clone() };
-    let third = Box::pin(start(second.world.second_cluster(plan))).await;
-    start_backup(&second.world, "second/", 3_600_000).await;
+    let third = second.start_second(plan).await;
+    start_continuous_backup(&second.world, "second/", 3_600_000, 1000).await;
     restore(&third, RunRequest { url: url("second/"), follow: true, ..RunRequest::default() }).await.unwrap();
-    cut_over(&second, &third).await;
+    cut_over(&second, &third).await.unwrap();
     sleep(SECOND).await;
     assert_eq!(idle.cluster(), third.world.cluster());
     let from = idle.watch(ScanRange::All, WatchOptions::default()).await.unwrap().cursor();
     idle.put("key", "third").await.unwrap();
 
-    kill(&first);
-    first.world.host_ids().into_iter().for_each(|id| first.world.start(id));
+    first.world.kill_all();
+    first.world.start_all();
     let late = connect(&first, 2).await;
     let mut watch =
         late.watch(ScanRange::All, WatchOptions { from, ..WatchOptions::default() }).await.unwrap();

@@ -5,9 +5,6 @@ mod following;
 pub mod scripted;
 mod unattended;
 
-use std::collections::BTreeMap;
-use std::path::Path;
-
 use crate::{assert_seeds_reach, run_seed};
 
 const SMALL: &str = "--clients 2 --txn-clients 3 --watchers 0 --admins 1 --shards 4 --faults-ms 4000";
@@ -44,8 +41,7 @@ fn delayed_cut_is_consistent_only_because_its_rounds_are_compared() {
     let flags = "--continuous restore --classes failpoints --with failpoints --clients 6 --txn-clients 0 \
                  --watchers 0 --admins 0 --shards 6 --faults-ms 4000";
     let is_detected = |seed: &u64| {
-        let options = format!("--seed {seed} {flags} --mutant cut-ignores-counters");
-        let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+        let summary = run_seed(&format!("--seed {seed} {flags} --mutant cut-ignores-counters"));
         format!("{:?}", summary.violations).contains("which returned before it was called")
     };
     let seed = (1..=8).find(is_detected).expect("a seed detects the mutant");

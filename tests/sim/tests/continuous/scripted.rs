@@ -2,31 +2,26 @@
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_admin::cutover;
+use flotilla_admin::cutover::{self, CutoverError};
 use flotilla_client::{Client, Code, ErrorKind};
-use flotilla_cloud_migration::{BackupSchedule, CutoverState, JobTarget};
+use flotilla_cloud_migration::CutoverState;
 use flotilla_node::NodeSettings;
 use flotilla_proto::restore_v1::RunRequest;
-use flotilla_sim::host::Crash;
-use flotilla_sim::migration_workload::{MigrationWorkload, url};
+use flotilla_sim::migration_workload::url;
 use flotilla_sim::plan::{Overrides, SimPlan};
-use flotilla_sim::restore_workload::{RestoreOutcome, request_restore};
-use flotilla_sim::run::{self, wait_for_convergence};
-use flotilla_sim::schedule_workload::{self, controller_state};
-use flotilla_sim::trace::Trace;
+use flotilla_sim::restore_workload::request_restore;
+use flotilla_sim::schedule_workload::controller_state;
 use flotilla_sim::upgrade::{PREVIOUS, replica_versions, restart_as};
 use flotilla_sim::world::World;
 use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
 use tokio::time::sleep;
 
-use crate::scripted::wait_until;
+use crate::scripted::{SECOND, converge, new_world, poll_every, start_cluster, start_continuous_backup};
 
 pub const PREFIX: &str = "live/";
-pub const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
 
 pub struct Cluster {
@@ -34,18 +29,46 @@ pub struct Cluster {
     pub client: Client,
 }
 
-pub async fn start(world: Arc<World>) -> Cluster {
-    tokio::spawn(world.net.clone().keep_alive());
-    world.host_ids().into_iter().for_each(|id| world.start(id));
-    let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), usize::MAX)).await;
-    Box::pin(wait_for_convergence(&world, &client)).await.map_err(|error| error.message).unwrap();
-    Cluster { world, client }
+impl Cluster {
+    async fn start(world: Arc<World>) -> Self {
+        let client = start_cluster(&world).await;
+        converge(&world, &client).await;
+        Self { world, client }
+    }
+
+    /// Starts another cluster that shares the object store.
+    pub async fn start_second(&self, plan: SimPlan) -> Self {
+        let world = self.world.second_cluster(plan);
+        tokio::spawn(world.net.clone().keep_alive());
+        Box::pin(Self::start(world)).await
+    }
+
+    pub fn cutover_state(&self) -> CutoverState {
+        controller_state(&self.world).0.cutover_state()
+    }
+
+    /// Returns within a millisecond of the cutover reaching `state`.
+    pub async fn reach(&self, state: CutoverState) {
+        poll_every(SECOND / 1000, &state.name(), || (self.cutover_state() == state).then_some(())).await;
+    }
 }
 
 pub async fn restore(cluster: &Cluster, request: RunRequest) -> Result<(), String> {
-    match Box::pin(request_restore(&cluster.world.client_env(1), 1, request)).await {
-        RestoreOutcome::Done => Ok(()),
-        RestoreOutcome::Failed(reason) => Err(reason),
+    Box::pin(request_restore(&cluster.world.client_env(1), 1, request)).await
+}
+
+pub async fn cut_over(source: &Cluster, standby: &Cluster) -> Result<(), CutoverError> {
+    let from = source.client.admin();
+    let to = standby.client.admin();
+    Box::pin(cutover::run(&from, &to, cutover::Options::default(), |_, _| ())).await.map(drop)
+}
+
+/// Runs a cutover, and kills its command in `state`.
+pub async fn cut_over_until(source: &Cluster, standby: &Cluster, state: CutoverState) {
+    tokio::select! {
+        biased;
+        () = source.reach(state) => {}
+        result = cut_over(source, standby) => panic!("the cutover ended before {state:?}: {result:?}"),
     }
 }
 
@@ -63,23 +86,10 @@ pub async fn source_and_target(
         sync_ms: (1, 1),
         ..SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() })
     });
-    let world = World::new(source_plan, Arc::new(Trace::new(None).unwrap()), PathBuf::from("/sim"));
-    let source = start(world.clone()).await;
-    let target = start(world.second_cluster(SimPlan { seed: 2, shards: 3, ..target_plan })).await;
-    start_backup(&world, PREFIX, base_interval_ms).await;
+    let source = Cluster::start(new_world(source_plan)).await;
+    let target = source.start_second(SimPlan { seed: 2, shards: 3, ..target_plan }).await;
+    start_continuous_backup(&source.world, PREFIX, base_interval_ms, 1000).await;
     (source, target)
-}
-
-pub async fn start_backup(world: &Arc<World>, prefix: &str, base_interval_ms: u64) {
-    let schedule = BackupSchedule {
-        target: Some(JobTarget { url: url(prefix), ..JobTarget::default() }),
-        interval_ms: base_interval_ms,
-        keep: 1,
-        point_interval_ms: 1000,
-        ..BackupSchedule::default()
-    };
-    schedule_workload::set(&MigrationWorkload::new(world.clone()), 1, Some(schedule)).await.unwrap();
-    wait_until("the first base", || controller_state(world).0.chain.filter(|chain| chain.base != 0)).await;
 }
 
 pub async fn source_and_standby(releases: [SupportedVersions; 2]) -> (Cluster, Cluster) {
@@ -111,9 +121,7 @@ async fn promotion_needs_no_force_once_the_points_of_a_lost_source_are_overdue()
     source.client.keep_alive("kept alive", 60 * TTL, None).await.unwrap();
     sleep(3 * SECOND).await;
     let lost_token = source.client.try_lock("lock", "first", TTL).await.unwrap();
-    for id in source.world.host_ids() {
-        source.world.crash(id, Crash::Kill);
-    }
+    source.world.kill_all();
     let promote = RunRequest { promote: true, ..RunRequest::default() };
     let refusal = restore(&standby, promote.clone()).await.unwrap_err();
     assert!(refusal.contains("may still be running"), "{refusal}");
@@ -136,12 +144,8 @@ async fn key_that_became_due_during_a_cutover_can_be_renewed_on_the_standby() {
         source.client.put_with_ttl(key, "x", TTL).await.unwrap();
     }
     let token = source.client.try_lock("lock", "first", TTL).await.unwrap();
-    let from = source.client.admin();
-    let to = standby.client.admin();
-    let cut_over = || Box::pin(cutover::run(&from, &to, cutover::Options::default(), |_, _| ()));
-    let state = || controller_state(&source.world).0.cutover_state();
     let fencing = async {
-        while !state().needs_fence() {
+        while !source.cutover_state().needs_fence() {
             sleep(Duration::from_millis(1)).await;
         }
     };
@@ -149,11 +153,11 @@ async fn key_that_became_due_during_a_cutover_can_be_renewed_on_the_standby() {
     tokio::select! {
         biased;
         () = fencing => {}
-        result = cut_over() => panic!("the cutover ended before its fence: {result:?}"),
+        result = cut_over(&source, &standby) => panic!("the cutover ended before its fence: {result:?}"),
     }
     sleep(TTL + SECOND).await;
-    assert_eq!(state(), CutoverState::Fenced);
-    cut_over().await.unwrap();
+    assert_eq!(source.cutover_state(), CutoverState::Fenced);
+    cut_over(&source, &standby).await.unwrap();
 
     sleep(2 * SECOND).await;
     let renewal = standby.client.expire("renewed", TTL).await.unwrap();
@@ -199,8 +203,6 @@ async fn standby_follows_a_source_with_another_cluster_version() {
 
 pub async fn assert_cutover_keeps_a_write(source: &Cluster, standby: &Cluster) {
     source.client.put("key", "new").await.unwrap();
-    let from = source.client.admin();
-    let to = standby.client.admin();
-    Box::pin(cutover::run(&from, &to, cutover::Options::default(), |_, _| ())).await.unwrap();
+    cut_over(source, standby).await.unwrap();
     assert_eq!(standby.client.get("key").await.unwrap().unwrap().value, "new");
 }

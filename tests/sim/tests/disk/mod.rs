@@ -214,10 +214,7 @@ async fn crash_repeatedly(disk: SimDisk, seed: u64, faults: DiskFaults, times: u
             disk.detach();
             running.crash().await;
         }
-        match rng.permille(700) {
-            true => disk.crash(Crash::PowerCut),
-            false => disk.crash(Crash::Kill),
-        }
+        disk.crash(if rng.permille(700) { Crash::PowerCut } else { Crash::Kill });
     }
     let running = RunningNode::start(&disk).await.map_err(|error| error.to_string())?;
     let is_leader = running.wait_for_leadership().await;
@@ -237,18 +234,13 @@ fn disk_rng(seed: u64) -> Rng {
     Rng::new(seed).fork("disk", 1)
 }
 
-/// Returns the seeds to run. `FLOTILLA_DISK_SEEDS=start..end` overrides the default.
-fn seeds() -> std::ops::Range<u64> {
-    let env_value = std::env::var("FLOTILLA_DISK_SEEDS").ok();
-    let range = env_value.as_deref().and_then(|text| text.split_once(".."));
-    let range = range.and_then(|(first, last)| Some(first.parse().ok()?..last.parse().ok()?));
-    range.unwrap_or(0..16)
-}
+/// The number of seeds that a test runs.
+const SEEDS: u64 = 16;
 
 #[test]
 fn crash_at_any_operation_loses_no_acked_write() {
     // Regression seed 1036: a removed snapshot reappeared empty after its replacement had been lost.
-    for seed in seeds().chain([1036]) {
+    for seed in (0..SEEDS).chain([1036]) {
         let disk = SimDisk::new(disk_rng(seed));
         let outcome = runtime().block_on(crash_repeatedly(disk, seed, DiskFaults::default(), 12));
         assert_eq!(outcome, Ok(()), "seed {seed}");
@@ -265,10 +257,9 @@ fn fake_fsync_is_detected() {
             12,
         )
     };
-    let caught = seeds().filter(|seed| runtime().block_on(run_with_fake_fsync(*seed)).is_err());
+    let caught = (0..SEEDS).filter(|seed| runtime().block_on(run_with_fake_fsync(*seed)).is_err());
     let caught = caught.count() as u64;
-    let count = seeds().end - seeds().start;
-    assert!(caught > count / 2, "{caught} of {count} seeds");
+    assert!(caught > SEEDS / 2, "{caught} of {SEEDS} seeds");
 }
 
 /// Returns a disk with 150 acknowledged items, whose node has been killed.
@@ -317,38 +308,35 @@ fn count_detected_corruptions(kind: FileKind) -> u64 {
         let detected = runtime().block_on(is_corruption_detected(&disk, &oracle));
         detected.unwrap_or_else(|error| panic!("{kind:?}, seed {seed}, {description}: {error}"))
     };
-    seeds().filter(is_detected).count() as u64
+    (0..SEEDS).filter(is_detected).count() as u64
 }
 
 #[test]
 fn corruption_is_detected_or_harmless() {
-    let all = seeds().end - seeds().start;
-    assert_eq!(count_detected_corruptions(FileKind::Identity), all);
-    assert!(count_detected_corruptions(FileKind::Log) > all / 3);
-    assert!(count_detected_corruptions(FileKind::Data) > all / 3);
-    assert!(count_detected_corruptions(FileKind::Snapshot) > all / 4);
+    assert_eq!(count_detected_corruptions(FileKind::Identity), SEEDS);
+    assert!(count_detected_corruptions(FileKind::Log) > SEEDS / 3);
+    assert!(count_detected_corruptions(FileKind::Data) > SEEDS / 3);
+    assert!(count_detected_corruptions(FileKind::Snapshot) > SEEDS / 4);
     // The sync marker tolerates the loss of one of its two slots, and most of its bytes are padding.
     count_detected_corruptions(FileKind::SyncMarker);
 }
 
-#[test]
-fn old_image_opens_cleanly_and_empty_image_gets_new_disk_id() {
-    runtime().block_on(async {
-        let (disk, oracle) = filled_disk(1).await;
-        let old = disk.image();
-        let running = RunningNode::start(&disk).await.expect("starts");
-        assert!(running.wait_for_leadership().await);
-        running.group.propose(Item("later".into())).await.expect("a write");
-        running.crash().await;
-        disk.set_image(old);
-        // Checksums cannot detect a rollback. Only the registry and the other replicas can.
-        assert_eq!(is_corruption_detected(&disk, &oracle).await, Ok(false));
-        let before = *Store::open(options(disk.open()), &environment()).expect("opens").identity();
-        disk.set_image(DiskImage::default());
-        let env = Environment::real();
-        let after = *Store::open(options(disk.open()), &env).expect("opens").identity();
-        assert_ne!(before.disk, after.disk);
-    });
+#[tokio::test(start_paused = true)]
+async fn old_image_opens_cleanly_and_empty_image_gets_new_disk_id() {
+    let (disk, oracle) = filled_disk(1).await;
+    let old = disk.image();
+    let running = RunningNode::start(&disk).await.expect("starts");
+    assert!(running.wait_for_leadership().await);
+    running.group.propose(Item("later".into())).await.expect("a write");
+    running.crash().await;
+    disk.set_image(old);
+    // Checksums cannot detect a rollback. Only the registry and the other replicas can.
+    assert_eq!(is_corruption_detected(&disk, &oracle).await, Ok(false));
+    let before = *Store::open(options(disk.open()), &environment()).expect("opens").identity();
+    disk.set_image(DiskImage::default());
+    let env = Environment::real();
+    let after = *Store::open(options(disk.open()), &env).expect("opens").identity();
+    assert_ne!(before.disk, after.disk);
 }
 
 #[test]
@@ -401,19 +389,17 @@ fn full_or_failing_disk_stops_replica_without_ack() {
     }
 }
 
-#[test]
-fn disk_stall_only_delays_acks() {
-    runtime().block_on(async {
-        let (disk, _) = filled_disk(3).await;
-        let running = RunningNode::start(&disk).await.expect("starts");
-        assert!(running.wait_for_leadership().await);
-        disk.set_faults(DiskFaults { stall: Some(Stall::Log), ..DiskFaults::default() });
-        let write = running.group.propose(Item("slow".into()));
-        assert!(tokio::time::timeout(Duration::from_secs(2), write).await.is_err());
-        disk.set_faults(DiskFaults::default());
-        running.group.propose(Item("quick".into())).await.expect("writes resume after the stall");
-        running.crash().await;
-    });
+#[tokio::test(start_paused = true)]
+async fn disk_stall_only_delays_acks() {
+    let (disk, _) = filled_disk(3).await;
+    let running = RunningNode::start(&disk).await.expect("starts");
+    assert!(running.wait_for_leadership().await);
+    disk.set_faults(DiskFaults { stall: Some(Stall::Log), ..DiskFaults::default() });
+    let write = running.group.propose(Item("slow".into()));
+    assert!(tokio::time::timeout(Duration::from_secs(2), write).await.is_err());
+    disk.set_faults(DiskFaults::default());
+    running.group.propose(Item("quick".into())).await.expect("writes resume after the stall");
+    running.crash().await;
 }
 
 #[test]
@@ -453,12 +439,7 @@ fn log_recovers_to_first_bad_record_and_detached_handle_fails() {
 
 #[test]
 fn disk_is_deterministic_per_seed() {
-    let run = |seed| {
-        runtime().block_on(async {
-            let disk = filled_disk(seed).await.0;
-            disk.stats()
-        })
-    };
+    let run = |seed| runtime().block_on(filled_disk(seed)).0.stats();
     assert_eq!(run(5), run(5));
     assert_ne!(run(5).hash, run(6).hash);
 }

@@ -109,10 +109,7 @@ async fn crash_and_restart(seed: u64) {
             disk.detach();
             spawner.stop().await;
         }
-        match rng.permille(500) {
-            true => disk.crash(Crash::PowerCut),
-            false => disk.crash(Crash::Kill),
-        }
+        disk.crash(if rng.permille(500) { Crash::PowerCut } else { Crash::Kill });
         disk.set_faults(DiskFaults { stall: None, ..disk.faults() });
         // openraft's tasks exit asynchronously after their handles are dropped.
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -132,15 +129,9 @@ async fn crash_and_restart(seed: u64) {
     assert_eq!(alive_tasks(), 0, "seed {seed}: a stopped node leaked tasks");
 }
 
-/// Runs a test in simulated time.
-fn simulate(test: impl Future<Output = ()>) {
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    runtime.enable_all().start_paused(true).build().expect("a runtime").block_on(test);
-}
-
 #[test]
 fn crashed_node_leaks_no_tasks_and_restarts() {
-    (0..20).for_each(|seed| simulate(crash_and_restart(seed)));
+    (0..20).for_each(|seed| super::runtime().block_on(crash_and_restart(seed)));
 }
 
 /// Returns the role and the last error of the node's controller replica.
@@ -149,38 +140,35 @@ fn controller_status(node: &Node) -> (String, String) {
     replica.map_or_else(Default::default, |replica| (replica.role, replica.last_error))
 }
 
-#[test]
-fn replica_recovers_after_transient_data_write_errors() {
-    simulate(async {
-        let disk = SimDisk::new(Rng::new(3));
-        let env = environment(3);
-        let failing = disk.clone();
-        let once = std::sync::Once::new();
-        // Fail data writes once the replica is leader, so that its first snapshot fails. The log is
-        // unaffected.
-        env.failpoints.on_probe(move |name| {
-            if name == code_probe::ELECTION_WON {
-                once.call_once(|| {
-                    let only_kind = Some(FileKind::Data);
-                    failing.set_faults(DiskFaults {
-                        write_errors_permille: 1000,
-                        only_kind,
-                        ..DiskFaults::default()
-                    });
+#[tokio::test(start_paused = true)]
+async fn replica_recovers_after_transient_data_write_errors() {
+    let disk = SimDisk::new(Rng::new(3));
+    let env = environment(3);
+    let failing = disk.clone();
+    let once = std::sync::Once::new();
+    // Fail data writes once the replica is leader, so that its first snapshot fails. The log is
+    // unaffected.
+    env.failpoints.on_probe(move |name| {
+        if name == code_probe::ELECTION_WON {
+            once.call_once(|| {
+                let only_kind = Some(FileKind::Data);
+                failing.set_faults(DiskFaults {
+                    write_errors_permille: 1000,
+                    only_kind,
+                    ..DiskFaults::default()
                 });
-            }
-        });
-        let settings = NodeSettings { snapshot_log_entries: 1, ..NodeSettings::default() };
-        let options = NodeOptions { settings, ..options() };
-        let node =
-            Node::start_on(options, env, disk.open(), LogWriterMode::Task).await.expect("the node starts");
-        node.init(8).await.expect("the node is empty");
-        tokio::time::sleep(Duration::from_secs(30)).await;
-        let (role, problem) = controller_status(&node);
-        assert!(role == "stopped" && problem.contains("injected"), "{role}: {problem}");
-        disk.set_faults(DiskFaults::default());
-        tokio::time::sleep(Duration::from_secs(30)).await;
-        assert_eq!(controller_status(&node), ("leader".to_owned(), String::new()));
-        node.stop().await;
+            });
+        }
     });
+    let settings = NodeSettings { snapshot_log_entries: 1, ..NodeSettings::default() };
+    let options = NodeOptions { settings, ..options() };
+    let node = Node::start_on(options, env, disk.open(), LogWriterMode::Task).await.expect("the node starts");
+    node.init(8).await.expect("the node is empty");
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    let (role, problem) = controller_status(&node);
+    assert!(role == "stopped" && problem.contains("injected"), "{role}: {problem}");
+    disk.set_faults(DiskFaults::default());
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    assert_eq!(controller_status(&node), ("leader".to_owned(), String::new()));
+    node.stop().await;
 }

@@ -175,7 +175,7 @@ fn full_disk_ends_the_retention_of_events_only_if_they_take_much_space() {
             fill(&world, node, 100 * KIB).await;
             let resumed = crate::watch::resume(&client, ScanRange::All, from).await;
             assert_eq!(resumed.err().map(|it| it.kind()), (!is_retained).then_some(ErrorKind::Compacted));
-            world.heal_disk(node);
+            world.host(node).disk.heal();
             sleep(SETTLE).await;
         }
     });
@@ -189,7 +189,7 @@ fn brief_shortage_of_space_only_delays_a_write() {
         sleep(Duration::from_millis(1500)).await;
         let mut put = Box::pin(client.put("key", "value"));
         assert!(tokio::time::timeout(Duration::from_secs(1), &mut put).await.is_err(), "the write waits");
-        world.heal_disk(node);
+        world.host(node).disk.heal();
         put.await.expect("a write");
     });
 }
@@ -227,7 +227,7 @@ fn snapshot_that_does_not_fit_waits_for_space_without_holding_up_writes() {
         assert!(is_changing().await);
         client.put("new", "value").await.expect("a write");
 
-        world.heal_disk(4);
+        world.host(4).disk.heal();
         sleep(SETTLE).await;
         assert!(!is_changing().await);
     });
@@ -255,7 +255,7 @@ fn disk_that_is_low_on_space_takes_no_shard_and_no_replica() {
         assert_eq!(settled, config.expect("the config").latest, "the rollback needs no space");
 
         client.admin().move_shard(ShardId(0), GroupId(2)).await.expect("a move");
-        world.heal_disk(4);
+        world.host(4).disk.heal();
         sleep(SETTLE).await;
         assert_eq!(serving_group().await, 2);
     });

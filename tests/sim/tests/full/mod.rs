@@ -1,15 +1,18 @@
 //! The slow tests, which `make test` leaves out: the coverage check, the regression seeds, the fault matrix,
 //! the other modes of the simulator, and tests of the simulator itself.
 
-use std::collections::BTreeMap;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use flotilla_sim::plan::{FaultClass, Overrides};
 use flotilla_sim::runner::SeedRunner;
 use flotilla_sim::{fault_matrix, shrink};
 
-use crate::{assert_passes, assert_seeds_reach, failures_dir, run_seed, seed_process, seed_runner};
+use crate::{
+    assert_passes, assert_seed_passes, assert_seeds_reach, failures_dir, run_seed, run_seed_with,
+    seed_process, seed_runner,
+};
 
 mod scale;
 
@@ -43,7 +46,7 @@ fn assert_regression_seeds_pass(offset: usize) {
     let corpus = corpus.expect("the corpus is part of the repository");
     for line in corpus.lines().filter(|line| line.starts_with("--seed ")).skip(offset).step_by(3) {
         let options = line.split('#').next().unwrap_or_default();
-        let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+        let summary = run_seed(options);
         assert_eq!(summary.violations, [], "{line}");
     }
 }
@@ -75,10 +78,9 @@ fn backup_schedule_takes_and_deletes_backups_under_faults() {
         }
         let faults = "--with crash,partition,clock,store";
         let options = format!("--seed {seed} {faults} --txn-clients 0 --watchers 0 {flags}");
-        let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
-        assert_eq!(summary.violations, [], "{options}");
+        let summary = assert_seed_passes(&options);
         assert!(summary.counts.get("scheduled_backups") > Some(&0), "{options} took no scheduled backup");
-        deleted += summary.counts.get("scheduled_backups_deleted").unwrap_or(&0);
+        deleted += summary.count("scheduled_backups_deleted");
     }
     assert!(deleted > 0, "retention never ran");
 }
@@ -112,11 +114,10 @@ fn duplicate_ids_and_a_second_bootstrap_do_no_harm() {
     for seed in [1, 3, 4] {
         let options =
             format!("--seed {seed} --operator-errors --no-faults --migrates false --clients 1 --admins 1");
-        let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
-        assert_eq!(summary.violations, [], "{options}");
-        let count = |name: &str| summary.counts.get(name).copied().unwrap_or(0);
-        assert_eq!((count("unmanaged_nodes_refused"), count("second_bootstraps")), (8, 1), "{options}");
-        kept += count("replicas_kept_by_unmanaged_nodes");
+        let summary = assert_seed_passes(&options);
+        let counts = ["unmanaged_nodes_refused", "second_bootstraps"].map(|name| summary.count(name));
+        assert_eq!(counts, [8, 1], "{options}");
+        kept += summary.count("replicas_kept_by_unmanaged_nodes");
     }
     assert!(kept > 0, "no replaced node had a replica to keep");
 }
@@ -127,15 +128,17 @@ fn equal_seeds_give_equal_traces() {
     let fault_flags = "--with crash,partition,network,failpoints,disk --faults-ms 6000";
     for seed in 11..=13 {
         let options = format!("--seed {seed} {fault_flags}");
-        let first = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
-        let variables =
-            BTreeMap::from([("HOME", "/nowhere"), ("RUST_BACKTRACE", "1"), ("SOME_LONGER_VARIABLE", "x")]);
-        let second = run_seed(options.split_whitespace(), &variables, &std::env::temp_dir());
+        let first = run_seed(&options);
+        let mut elsewhere = Command::new(seed_process().program);
+        elsewhere.envs([("HOME", "/nowhere"), ("RUST_BACKTRACE", "1"), ("SOME_LONGER_VARIABLE", "x")]);
+        let second = run_seed_with(elsewhere.current_dir(std::env::temp_dir()), &options);
         assert_eq!(first.hash, second.hash, "{options} is not deterministic");
     }
-    let other = run_seed(["--seed", "14"].into_iter(), &BTreeMap::new(), Path::new("."));
-    let another = run_seed(["--seed", "15"].into_iter(), &BTreeMap::new(), Path::new("."));
-    assert_ne!(other.hash, another.hash, "different seeds must have different traces");
+    assert_ne!(
+        run_seed("--seed 14").hash,
+        run_seed("--seed 15").hash,
+        "different seeds must have different traces"
+    );
 }
 
 /// Tests the harness itself. A no-op fsync loses acknowledged writes, which the checkers must detect, and the
@@ -150,14 +153,10 @@ fn fake_fsync_is_detected_and_shrunk() {
         faults_ms: Some(8_000),
         ..Overrides::default()
     };
-    let runner = |first_seed| SeedRunner {
-        first_seed,
-        seeds: Some(1),
-        deadline: None,
-        jobs: 1,
+    let runner = |seed| SeedRunner {
         overrides: overrides.clone(),
         failures_dir: failures_dir().join("fake-fsync"),
-        child: seed_process(),
+        ..seed_runner(seed..=seed)
     };
     let mut runs = (1..=12).map(runner).map(|runner| (runner.run(), runner));
     // A child process that failed to run does not count as a detection.

@@ -1,9 +1,8 @@
 //! Runs clusters of different sizes through `--scale`, and compares what each node sends and receives.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
-use crate::run_seed;
+use crate::assert_seed_passes;
 
 /// The number of nodes with a controller replica. Only the others watch the controller over the network.
 const CONTROLLERS: u64 = 3;
@@ -17,8 +16,7 @@ impl ScaleRun {
     /// Shrinks and grows a cluster of `nodes` nodes, and requires that every checker passes.
     fn new(nodes: u64, flags: &str) -> Self {
         let options = format!("--seed 1 --scale {nodes} --timeout 3600 {flags}");
-        let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
-        assert_eq!(summary.violations, [], "{options}");
+        let summary = assert_seed_passes(&options);
         let run = Self { nodes, counts: summary.counts };
         for (name, least) in [("nodes_removed", nodes / 2), ("moves", 2 * nodes), ("acked", 100)] {
             assert!(run.count(name) >= least as f64, "{options}: {name} is {}", run.count(name));

@@ -3,12 +3,10 @@
 //! regardless of the test host's load.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, Ops};
-use flotilla_cloud_migration::{BackupSchedule, JobTarget};
 use flotilla_node::NodeSettings;
 use flotilla_node::code_probe;
 use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
@@ -17,16 +15,14 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use flotilla_sim::host::{Crash, NodeStatus};
-use flotilla_sim::migration_workload::{MigrationWorkload, url};
+use flotilla_sim::host::Crash;
 use flotilla_sim::net::HostId;
 use flotilla_sim::observe::Digests;
 use flotilla_sim::plan::{Overrides, SimPlan};
-use flotilla_sim::trace::Trace;
 use flotilla_sim::world::World;
-use flotilla_sim::{fault_matrix, observe, run, schedule_workload};
+use flotilla_sim::{fault_matrix, observe, schedule_workload};
 
-use crate::scripted::{WAIT_TIMEOUT, wait_until};
+use crate::scripted::{self, WAIT_TIMEOUT, wait_until};
 
 const WRITERS: usize = 4;
 /// The nodes of groups 1 and 2, as in the fault matrix.
@@ -96,11 +92,8 @@ impl Fixture {
         plan.sync_ms = (sync_ms, sync_ms);
         plan.controllers = 3;
         plan.settings = NodeSettings { block_cache_bytes: 1 << 20, balance_leaders_after_ms: 0, ..settings };
-        let world =
-            World::new(plan, Arc::new(Trace::new(None).expect("no trace file")), PathBuf::from("/sim"));
-        tokio::spawn(world.net.clone().keep_alive());
-        world.host_ids().into_iter().for_each(|id| world.start(id));
-        let client = Box::pin(run::join_initial_groups(&world, &world.workload_context(), 2)).await;
+        let world = scripted::new_world(plan);
+        let client = scripted::start_cluster(&world).await;
         sleep(Duration::from_secs(8)).await;
         let fixture = Self { shards: [1, 2].map(|gid| Writers::start(&client, gid)), world, client };
         sleep(Duration::from_secs(1)).await;
@@ -113,7 +106,7 @@ impl Fixture {
     }
 
     fn leader(&self, gid: u64) -> Option<HostId> {
-        observe::find_leader(&observe::poll_nodes(&self.world, Digests::Skip), gid).map(|(node, _)| node)
+        observe::leader(&self.world, gid)
     }
 
     /// Returns the replica status of group 2's leader.
@@ -156,8 +149,7 @@ impl Fixture {
     /// Gracefully stops a node, restarts it, and gives it time to catch up.
     async fn restart(&self, node: HostId) {
         assert!(self.world.stop(node));
-        let is_down = || matches!(self.world.host(node).state.lock().status, NodeStatus::Down);
-        wait_until("the node stops", || is_down().then_some(())).await;
+        wait_until("the node stops", || (!self.world.host(node).is_running()).then_some(())).await;
         self.world.start(node);
         sleep(Duration::from_secs(3)).await;
     }
@@ -280,18 +272,8 @@ async fn slow_fsync_causes_no_elections_or_failed_writes() {
 async fn continuous_backup_adds_points_under_contended_transactions_and_slow_links() {
     let fixture = Fixture::start(10, NodeSettings::default()).await;
     let world = &fixture.world;
-    let schedule = BackupSchedule {
-        target: Some(JobTarget { url: url("continuous"), ..JobTarget::default() }),
-        interval_ms: 86_400_000,
-        keep: 1,
-        point_interval_ms: 2000,
-        ..BackupSchedule::default()
-    };
-    schedule_workload::set(&MigrationWorkload::new(world.clone()), 1, Some(schedule))
-        .await
-        .expect("a schedule");
+    scripted::start_continuous_backup(world, "continuous", 86_400_000, 2000).await;
     let chain = || schedule_workload::controller_state(world).0.chain;
-    wait_until("the chain has a base", || chain().filter(|chain| chain.base > 0)).await;
     let mut writers = JoinSet::new();
     for _ in 0..WRITERS {
         let client = fixture.client.with_timeout(WAIT_TIMEOUT);

@@ -13,11 +13,10 @@ use flotilla_sim::run::heal;
 use flotilla_sim::world::World;
 use tokio::time::sleep;
 
-use crate::scripted;
+use crate::scripted::{self, SECOND};
 
 const NODES: [u64; 3] = [1, 2, 3];
 const GIDS: [u64; 4] = [0, 1, 2, 3];
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Runs `script` on three nodes with the default settings and balanced leaders. A client writes to each of
 /// the three groups in turn.

@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, Expected, GroupId, Ops, ScanOptions, ScanRange, ShardId, Txn, WatchOptions};
-use flotilla_env::net::ConnectionClass;
 use flotilla_node::load::counters::{READ_COST, Totals};
 use flotilla_proto::kv_v1::{Code, CommandRequest, Get, Op, Put, op};
 use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_proto::v1::{GetRequest, PutRequest};
 use flotilla_sim::liveness::key_in_shard;
-use flotilla_sim::net::address;
+use flotilla_sim::net::{address, connect};
 use flotilla_sim::world::World;
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
@@ -89,8 +88,7 @@ fn single_and_batched_operations_count_one_each_and_bytes_add_to_the_cost() {
         };
         assert_eq!(count(&world, large).await, [(0, 0), (0, 0), (2, 44 + 11)]);
         let through_gateway = async || {
-            let service = world.client_env(1).network.connect(&address(3), ConnectionClass::Client);
-            let mut kv = KvClient::new(service.expect("an address"));
+            let mut kv = KvClient::new(connect(&world.client_env(1), &address(3)));
             kv.put(PutRequest { key: key(0, 0).into(), ..Default::default() }).await.expect("a write");
             kv.get(GetRequest { key: key(2, 0).into(), ..Default::default() }).await.expect("a read");
         };

@@ -7,21 +7,19 @@ use flotilla_admin::users;
 use flotilla_client::access::{Change, Grant, Permission};
 use flotilla_client::{Client, ClientOptions, ErrorKind, GroupId, ScanRange, ShardId, WatchOptions};
 use flotilla_env::Environment;
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::kv_v1::{Freeze, SetFence};
 use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_proto::v1::{LockRequest, UnlockRequest};
 use flotilla_sim::host::Crash;
-use flotilla_sim::net::{FIRST_CLIENT_HOST, address};
+use flotilla_sim::net::{self, FIRST_CLIENT_HOST, address};
 use flotilla_sim::plan::{Overrides, SimPlan};
 use flotilla_sim::world::World;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{KEY, NODES, SECOND, TTL, connect, options, simulate};
-use crate::redis::keyspace::send_freeze_step_to;
-use crate::scripted;
+use super::{KEY, NODES, TTL, connect, options, simulate};
+use crate::scripted::{self, SECOND, freeze_step};
 
 /// The time between two arrivals, and for which each waiter holds the lock.
 const STEP: Duration = Duration::from_millis(130);
@@ -59,8 +57,7 @@ impl Turns {
             }
         };
         self.hold(number).await;
-        let mut kv =
-            KvClient::new(env.network.connect(&address(node), ConnectionClass::Client).expect("an address"));
+        let mut kv = KvClient::new(net::connect(&env, &address(node)));
         kv.unlock(UnlockRequest { key: KEY.into(), token }).await.expect("a release");
     }
 
@@ -86,8 +83,7 @@ impl Turns {
 }
 
 async fn lock_at_gateway(env: &Environment, node: u64, holder: &str, wait: Duration) -> tonic::Result<u64> {
-    let mut kv =
-        KvClient::new(env.network.connect(&address(node), ConnectionClass::Client).expect("an address"));
+    let mut kv = KvClient::new(net::connect(env, &address(node)));
     let wait_ms = u64::try_from(wait.as_millis()).expect("a short wait");
     let request = LockRequest { key: KEY.into(), holder: holder.to_owned(), ttl_ms: 60_000, wait_ms };
     Ok(Box::pin(kv.lock(request)).await?.into_inner().token)
@@ -248,7 +244,7 @@ fn order_outlasts_a_freeze_and_a_fence_ends_the_wait() {
         let gid = client.config().shards[0];
         let config = client.config().num;
         let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 5000, now_ms: 0, writes_wait: true };
-        send_freeze_step_to(&world, gid, Step::Freeze(freeze)).await;
+        freeze_step(&world, gid, Step::Freeze(freeze)).await;
         let thaw_at = Instant::now() + 5 * SECOND;
         turns.assert_order(&world, &[2, 3, 4, 5, 6], 2 * SECOND, async { thaw_at }).await;
 
@@ -256,7 +252,7 @@ fn order_outlasts_a_freeze_and_a_fence_ends_the_wait() {
         let fence = async {
             sleep(SECOND + STEP).await;
             let fence = SetFence { cutover: 2, lift: false, config, now_ms: 0 };
-            send_freeze_step_to(&world, gid, Step::Fence(fence)).await;
+            freeze_step(&world, gid, Step::Fence(fence)).await;
             Instant::now()
         };
         let env = world.client_env(1);

@@ -11,17 +11,16 @@ use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::kv_v1::Freeze;
 use flotilla_sim::host::Crash;
 use flotilla_sim::net::{FIRST_CLIENT_HOST, address};
+use flotilla_sim::plan::SimPlan;
 use flotilla_sim::world::World;
 use futures::FutureExt;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::redis::keyspace::send_freeze_step_to;
-use crate::scripted;
+use crate::scripted::{self, SECOND, freeze_step};
 
 const KEY: &str = "lock";
 const NODES: [u64; 3] = [1, 2, 3];
-const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(4);
 
 /// Runs `script` on two groups and one shard.
@@ -139,28 +138,24 @@ fn transaction_that_checked_the_token_does_not_commit_after_the_lock_is_broken()
 fn acquisition_whose_reply_was_lost_is_recognised() {
     let plan = scripted::plan(3, 1, vec![(1, NODES.to_vec())]);
     // The slow fsync leaves time to cut the link between the write and its reply.
-    scripted::with_cluster(
-        flotilla_sim::plan::SimPlan { sync_ms: (100, 100), ..plan },
-        async |world, admin| {
-            sleep(5 * SECOND).await;
-            let client = connect(&world, 1).await;
-            client.put("route", "").await.unwrap();
-            let started = Instant::now();
-            let acquire =
-                async { (client.lock(KEY, LockOptions::default()).await.unwrap(), started.elapsed()) };
-            let lose_reply = async {
-                sleep(Duration::from_millis(80)).await;
-                scripted::separate(&world, &[FIRST_CLIENT_HOST + 1], &NODES);
-                sleep(3 * SECOND).await;
-                let written = admin.get(KEY).await.unwrap().expect("the write has arrived");
-                world.net.heal_all();
-                written.version
-            };
-            let ((lock, elapsed), version) = tokio::join!(biased; acquire, lose_reply);
-            assert!(elapsed > 3 * SECOND, "the reply was not lost");
-            assert_eq!(lock.token(), version);
-        },
-    );
+    scripted::with_cluster(SimPlan { sync_ms: (100, 100), ..plan }, async |world, admin| {
+        sleep(5 * SECOND).await;
+        let client = connect(&world, 1).await;
+        client.put("route", "").await.unwrap();
+        let started = Instant::now();
+        let acquire = async { (client.lock(KEY, LockOptions::default()).await.unwrap(), started.elapsed()) };
+        let lose_reply = async {
+            sleep(Duration::from_millis(80)).await;
+            scripted::separate(&world, &[FIRST_CLIENT_HOST + 1], &NODES);
+            sleep(3 * SECOND).await;
+            let written = admin.get(KEY).await.unwrap().expect("the write has arrived");
+            world.net.heal_all();
+            written.version
+        };
+        let ((lock, elapsed), version) = tokio::join!(biased; acquire, lose_reply);
+        assert!(elapsed > 3 * SECOND, "the reply was not lost");
+        assert_eq!(lock.token(), version);
+    });
 }
 
 #[test]
@@ -174,7 +169,7 @@ fn lock_outlasts_a_long_freeze_with_waiting_writes_and_a_power_cut() {
         let config = client.config().num;
         let freeze =
             Freeze { freeze: 1, migration: 1, config, lease_ms: 20_000, now_ms: 0, writes_wait: true };
-        send_freeze_step_to(&world, gid, Step::Freeze(freeze)).await;
+        freeze_step(&world, gid, Step::Freeze(freeze)).await;
         let started = Instant::now();
         let fail_leader = async {
             sleep(ttl).await;

@@ -84,7 +84,7 @@ impl Cluster {
     pub async fn start_with(groups: u64, timings: RaftTimings) -> Self {
         let rng = Rng::new(1);
         let net = SimNet::new(rng.fork("net", 0), Arc::new(Trace::new(None).expect("no trace file")));
-        net.set_link_faults(LinkFaults { latency_us_min: 1_000, ..LinkFaults::none() });
+        net.set_link_faults(LinkFaults { latency_us_min: 1_000, ..LinkFaults::default() });
         tokio::spawn(net.clone().keep_alive());
         let disks = (1..=4).map(|node| (node, SimDisk::new(rng.fork("disk", node)))).collect();
         let nodes = BTreeMap::new();

@@ -1,7 +1,6 @@
 //! Idle groups hibernate, and that changes neither their failover nor anything that can be done with them.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_raft_store::Group;
@@ -288,14 +287,6 @@ async fn hibernating_leader_removes_a_member_whose_log_has_reverted() {
 #[test]
 fn histories_are_linearizable_when_groups_hibernate_early_under_faults() {
     let flags = "--with crash,partition,pause --failpoints early_hibernation --migrates false --clients 2";
-    let mut counts = BTreeMap::<String, u64>::new();
-    for seed in 1..=3 {
-        let options = format!("--seed {seed} {flags} --faults-ms 12000");
-        let summary = crate::run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
-        assert_eq!(summary.violations, [], "{options}");
-        summary.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
-    }
-    for name in [code_probe::GROUP_WOKEN, code_probe::HIBERNATION_LOST_QUORUM] {
-        assert!(counts.get(name) > Some(&0), "no {name}: {counts:?}");
-    }
+    let names = [code_probe::GROUP_WOKEN, code_probe::HIBERNATION_LOST_QUORUM];
+    crate::assert_seeds_reach(1..=3, &format!("{flags} --faults-ms 12000"), &names);
 }

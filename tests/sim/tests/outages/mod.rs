@@ -10,10 +10,9 @@ use flotilla_sim::world::World;
 use futures::future::{join_all, select};
 use tokio::time::{Instant, sleep};
 
-use crate::scripted;
+use crate::scripted::{self, SECOND};
 
 const NODES: [u64; 3] = [1, 2, 3];
-const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(2);
 
 /// Runs `script` on four shards of one group, which node 1 leads.

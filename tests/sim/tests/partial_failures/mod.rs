@@ -2,7 +2,6 @@
 //! must keep serving without an operator, and its diagnosis must name the cause.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use flotilla_admin::health::ProblemKind;
 use flotilla_client::Client;
@@ -16,15 +15,14 @@ use flotilla_sim::disk::Stall;
 use flotilla_sim::host::Crash;
 use flotilla_sim::liveness::key_in_shard;
 use flotilla_sim::plan::SimPlan;
-use flotilla_sim::run::{heal, wait_for_convergence};
+use flotilla_sim::run::heal;
 use flotilla_sim::world::World;
 use flotilla_types::GroupId;
 use tokio::time::sleep;
 
-use crate::scripted;
+use crate::scripted::{self, SECOND, converge};
 
 const NODES: [u64; 3] = [1, 2, 3];
-const SECOND: Duration = Duration::from_secs(1);
 
 /// Runs `script` on three nodes with the default settings, so that the scheduler balances leaders. Node 1
 /// leads group 1, node 2 leads group 2, and node 3 leads the controller.
@@ -40,10 +38,6 @@ fn simulate(script: impl AsyncFnOnce(Arc<World>, Client)) {
         wait_until_healthy(&world, 5 * SECOND).await.expect("there is no fault yet");
         Box::pin(script(world, client)).await;
     });
-}
-
-async fn converge(world: &Arc<World>, client: &Client) {
-    wait_for_convergence(world, client).await.map_err(|error| error.message).expect("the replicas agree");
 }
 
 fn key_in_group_1(world: &World) -> String {

@@ -1,32 +1,25 @@
 //! Tests that a paused leader does nothing, and becomes a follower of the new leader when it resumes.
 
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use flotilla_sim::host::Crash;
 use flotilla_sim::net::HostId;
 use flotilla_sim::observe::{self, Digests};
 use flotilla_sim::plan::{Overrides, SimPlan};
-use flotilla_sim::trace::Trace;
 use flotilla_sim::world::World;
 
-use crate::scripted::WAIT_TIMEOUT;
+use crate::scripted::{new_world, wait_until};
 
 /// Waits for a controller leader other than `excluded`, and returns its host and term.
 async fn wait_for_leader(world: &World, excluded: HostId) -> (HostId, u64) {
-    let elected = async {
-        loop {
-            let views = observe::poll_nodes(world, Digests::Skip);
-            match observe::find_leader(&views, 0) {
-                Some((node, replica)) if node != excluded => return (node, replica.term),
-                _ => sleep(Duration::from_millis(20)).await,
-            }
-        }
+    let elected = || {
+        let views = observe::poll_nodes(world, Digests::Skip);
+        let (node, replica) = observe::find_leader(&views, 0)?;
+        (node != excluded).then_some((node, replica.term))
     };
-    timeout(WAIT_TIMEOUT, elected).await.expect("a leader is elected")
+    wait_until("a leader is elected", elected).await
 }
 
 /// Returns the role and term of a node's controller replica.
@@ -36,17 +29,16 @@ fn role_and_term(world: &World, id: HostId) -> Option<(String, u64)> {
     Some((replica.role, replica.term))
 }
 
-async fn pause_a_leader() {
+#[tokio::test(start_paused = true)]
+async fn paused_leader_is_silent_and_steps_down_on_resume() {
     let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, ..Overrides::default() });
-    let trace = Arc::new(Trace::new(None).expect("no trace file to create"));
-    let world = World::new(plan, trace.clone(), PathBuf::from("/sim"));
-    tokio::spawn(world.net.clone().keep_alive());
-    world.host_ids().into_iter().for_each(|id| world.start(id));
+    let world = new_world(plan);
+    world.start_all();
     sleep(Duration::from_secs(5)).await;
     let (old, term) = wait_for_leader(&world, 0).await;
 
     world.pause(old);
-    let started = trace.now_ns();
+    let started = world.trace.now_ns();
     let (new, new_term) = wait_for_leader(&world, old).await;
     sleep(Duration::from_secs(2)).await;
     assert!(new_term > term, "term {new_term} after {term}");
@@ -56,19 +48,17 @@ async fn pause_a_leader() {
         "the paused node changed state"
     );
 
-    let ended = trace.now_ns();
+    let ended = world.trace.now_ns();
     world.resume(old);
     // Any message sent during the pause would be delivered now.
     sleep(Duration::from_millis(500)).await;
     let messages = world.net.messages.up_to(Some(ended - 1)).into_iter();
     let sent: Vec<_> = messages.filter(|message| message.from == old && message.sent_ns > started).collect();
     assert_eq!(sent, [], "the paused node sent messages");
-    let follows = async {
-        while role_and_term(&world, old).is_none_or(|(role, _)| role != "follower") {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(WAIT_TIMEOUT, follows).await.expect("the old leader follows");
+    wait_until("the old leader follows", || {
+        role_and_term(&world, old).filter(|(role, _)| role == "follower")
+    })
+    .await;
 
     // A paused node can be killed, and its next incarnation is not paused.
     world.pause(new);
@@ -76,10 +66,4 @@ async fn pause_a_leader() {
     world.start(new);
     sleep(Duration::from_secs(5)).await;
     assert!(world.host(new).with_node(|_| ()).is_some());
-}
-
-#[test]
-fn paused_leader_is_silent_and_steps_down_on_resume() {
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    runtime.enable_time().start_paused(true).build().expect("a runtime").block_on(pause_a_leader());
 }

@@ -11,7 +11,7 @@ use flotilla_sim::host::Crash;
 use flotilla_sim::liveness::key_in_shard;
 use flotilla_sim::plan::SimPlan;
 use flotilla_sim::world::World;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::scripted::{self, place_leader};
 
@@ -42,16 +42,11 @@ fn hosted(registry: &Registry, node: u64) -> usize {
 
 /// Waits for up to `seconds` until `is_done` holds and no replica change is in flight.
 async fn settle(client: &Client, seconds: u64, is_done: impl Fn(&Registry) -> bool) -> Registry {
-    let deadline = Instant::now() + Duration::from_secs(seconds);
-    loop {
-        let registry = client.admin().registry().await.expect("the registry");
-        if is_done(&registry) && registry.groups.iter().all(|it| it.change.is_none()) {
-            assert!(registry.groups.iter().all(|it| it.replicas.len() == 3), "{registry:?}");
-            return registry;
-        }
-        assert!(Instant::now() < deadline, "{registry:?}\n{:?}", client.admin().scheduler_status().await);
-        sleep(Duration::from_millis(200)).await;
-    }
+    let is_settled =
+        |registry: &Registry| is_done(registry) && registry.groups.iter().all(|it| it.change.is_none());
+    let registry = scripted::wait_for_registry(client, Duration::from_secs(seconds), is_settled).await;
+    assert!(registry.groups.iter().all(|it| it.replicas.len() == 3), "{registry:?}");
+    registry
 }
 
 #[test]
@@ -68,7 +63,7 @@ fn replicas_leave_a_full_disk_that_leads_and_return_when_it_has_space() {
         write(&world, &client, 1, 10_000).await;
         assert_eq!(client.admin().scheduler_status().await.expect("a status").blockers, [""; 0]);
 
-        world.heal_disk(1);
+        world.host(1).disk.heal();
         settle(&client, 90, |registry| hosted(registry, 1) >= 2).await;
     });
 }

@@ -20,7 +20,7 @@ const SETTLE: Duration = Duration::from_millis(300);
 fn with_writer(script: impl AsyncFnOnce(&Arc<World>, &Client, &mut Connection)) {
     let plan = scripted::plan(4, SHARDS, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
     scripted::with_cluster(plan, async |world, client| {
-        assert!(Box::pin(run::wait_for_convergence(&world, &client)).await.is_ok());
+        scripted::converge(&world, &client).await;
         let mut writer = Connection::open(&world, 1).await;
         Box::pin(script(&world, &client, &mut writer)).await;
     });
@@ -175,7 +175,7 @@ fn wait_survives_moves_and_shutdowns_and_a_failed_leader_loses_no_element() {
             match round {
                 0 => {
                     Box::pin(client.admin().move_shard(shard, target)).await.expect("a move");
-                    assert!(Box::pin(run::wait_for_convergence(world, client)).await.is_ok());
+                    scripted::converge(world, client).await;
                 }
                 1 => assert!(world.crash(3, Crash::PowerCut)),
                 2 => scripted::separate(world, &[3], &[1, 2]),

@@ -19,7 +19,7 @@ const SCRIPT: &str = "\"return redis.call('hincrby', KEYS[1], 'n', 1)\"";
 
 fn with_cluster(script: impl AsyncFnOnce(&Arc<World>, &Client)) {
     scripted::with_cluster(scripted::plan(4, 4, vec![(1, vec![1, 2, 3])]), async |world, client| {
-        assert!(Box::pin(run::wait_for_convergence(&world, &client)).await.is_ok());
+        scripted::converge(&world, &client).await;
         Box::pin(scripted::place_leader(&world, &client, 1, 3)).await;
         Box::pin(script(&world, &client)).await;
     });

@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use flotilla_sim::run;
 use flotilla_types::shard_of_key;
 use tokio::time::sleep;
 
@@ -24,8 +23,7 @@ fn keep_alive_survives_redis_writes_faults_and_moves() {
         let mut connection = Connection::open(&world, 1).await;
         let mut ttl = HOUR;
         for round in 0..3 {
-            let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
-            converged.unwrap_or_else(|error| panic!("{}", error.message));
+            scripted::converge(&world, &client).await;
             let gid = client.read(KEY).await.expect("a read").gid;
             Box::pin(scripted::place_leader(&world, &client, gid, 3)).await;
             let races = Cell::new(0);

@@ -7,22 +7,18 @@ use std::time::Duration;
 
 use flotilla_client::{Client, ErrorKind, Ops, ScanRange, WatchOptions};
 use flotilla_env::Clock;
-use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_proto::freeze_v1::cut_request;
 use flotilla_proto::freeze_v1::freeze_request::Step;
-use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
-use flotilla_proto::freeze_v1::{CutRequest, FreezeRequest, cut_request};
-use flotilla_proto::identity::with_identity;
 use flotilla_proto::kv_v1::{Code, Freeze, SetFence, Thaw};
 use flotilla_sim::host::Crash;
-use flotilla_sim::net::{HostId, address, peer_address};
-use flotilla_sim::run;
-use flotilla_sim::world::{CLUSTER, World};
+use flotilla_sim::net::{HostId, address};
+use flotilla_sim::world::World;
 use flotilla_types::{GroupId, ShardId};
 use futures::future::{join_all, join3};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream};
 use tokio::time::{Instant, sleep};
 
-use crate::scripted;
+use crate::scripted::{self, cut_step, freeze_step};
 
 /// The keys that are renamed again and again. Their names start with `a` and `z` in turn.
 const CHAINS: usize = 3;
@@ -149,8 +145,7 @@ fn renamed_keys_are_listed_and_flushed_once_under_faults_and_moves() {
     let plan = scripted::plan(3, 6, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
     scripted::with_cluster(plan, async |world, client| {
         for round in 0..6_u32 {
-            let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
-            converged.unwrap_or_else(|error| panic!("{}", error.message));
+            scripted::converge(&world, &client).await;
             Box::pin(scripted::place_leader(&world, &client, u64::from(1 + round % 2), VICTIM)).await;
             Box::pin(run_round(&world, &client, round)).await;
         }
@@ -177,38 +172,20 @@ fn keys_that_expire_together_are_listed_together() {
     });
 }
 
-/// Freezes or thaws only group 1, as if a backup had not reached the other groups yet.
-async fn send_freeze_step(world: &World, step: Step) {
-    send_freeze_step_to(world, 1, step).await;
-}
-
-fn freeze_client(world: &World, gid: u64) -> FreezeServiceClient<GrpcService> {
-    let leader = peer_address(scripted::leader(world, gid));
-    let service = world.client_env(0).network.connect(&leader, ConnectionClass::Client).expect("an address");
-    FreezeServiceClient::new(service)
-}
-
-pub async fn send_freeze_step_to(world: &World, gid: u64, step: Step) {
-    let request = with_identity(FreezeRequest { gid, step: Some(step) }, Some(CLUSTER));
-    let response = Box::pin(freeze_client(world, gid).step(request)).await.expect("a response").into_inner();
-    assert_eq!(response.code(), Code::Ok, "{}", response.message);
-}
-
 #[test]
 fn listing_waits_while_a_freeze_keeps_some_keys_of_one_deadline_alive() {
     const KEYS: usize = 20;
     const TTL_MS: u64 = 2000;
     let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
     scripted::with_cluster(plan, async |world, client| {
-        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
-        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        scripted::converge(&world, &client).await;
         let mut lister = Connection::open(&world, 1).await;
         let deadline_ms = world.host(1).clock.now_ms() + TTL_MS;
         let puts = (0..KEYS).fold(Ops::new(), |ops, n| ops.put_until(format!("m{n}"), "v", deadline_ms));
         client.txn(puts).await.expect("the writes");
         let config = client.config().num;
         let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 60_000, ..Freeze::default() };
-        send_freeze_step(&world, Step::Freeze(freeze)).await;
+        freeze_step(&world, 1, Step::Freeze(freeze)).await;
         assert_eq!(lister.keys("*").await.len(), KEYS);
 
         sleep(Duration::from_millis(2 * TTL_MS)).await;
@@ -219,7 +196,7 @@ fn listing_waits_while_a_freeze_keeps_some_keys_of_one_deadline_alive() {
         let mut lister = Connection::open(&world, 1).await;
         let thaw = async {
             sleep(Duration::from_secs(1)).await;
-            send_freeze_step(&world, Step::Thaw(Thaw { freeze: 1, now_ms: 0 })).await;
+            freeze_step(&world, 1, Step::Thaw(Thaw { freeze: 1, now_ms: 0 })).await;
         };
         assert_eq!(tokio::join!(lister.run("KEYS *"), thaw).0, "*0");
     });
@@ -229,18 +206,17 @@ fn listing_waits_while_a_freeze_keeps_some_keys_of_one_deadline_alive() {
 fn listing_stops_waiting_for_a_due_key_that_is_kept_alive() {
     let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
     scripted::with_cluster(plan, async |world, client| {
-        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
-        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        scripted::converge(&world, &client).await;
         let deadline_ms = world.host(1).clock.now_ms() + 2000;
         let gid = client.put_until("a", "v", deadline_ms).await.expect("a write").gid;
         assert_ne!(client.put_until("b", "v", deadline_ms).await.expect("a write").gid, gid);
         let config = client.config().num;
         let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 60_000, ..Freeze::default() };
-        send_freeze_step_to(&world, gid, Step::Freeze(freeze)).await;
+        freeze_step(&world, gid, Step::Freeze(freeze)).await;
         sleep(Duration::from_secs(4)).await;
         let renew = async {
             sleep(Duration::from_secs(1)).await;
-            send_freeze_step_to(&world, gid, Step::Thaw(Thaw { freeze: 1, now_ms: 0 })).await;
+            freeze_step(&world, gid, Step::Thaw(Thaw { freeze: 1, now_ms: 0 })).await;
             client.keep_alive("a", Duration::from_secs(60), None).await.expect("a keep-alive");
         };
         let mut lister = Connection::open(&world, 1).await;
@@ -252,18 +228,17 @@ fn listing_stops_waiting_for_a_due_key_that_is_kept_alive() {
 fn renewals_that_waited_for_a_freeze_find_their_keys() {
     const SCRIPT: &str = "return redis.call('GET', KEYS[1]) and redis.call('EXPIRE', KEYS[1], 60)";
     scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
-        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
-        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        scripted::converge(&world, &client).await;
         let run = async |command: &str| Connection::open(&world, 1).await.run(command).await;
         for key in ["plain", "script", "native", "abandoned", "early", "late"] {
             client.put_with_ttl(key, "v", Duration::from_secs(2)).await.expect("a write");
         }
         let config = client.config().num;
         let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 6000, now_ms: 0, writes_wait: true };
-        send_freeze_step(&world, Step::Freeze(freeze)).await;
+        freeze_step(&world, 1, Step::Freeze(freeze)).await;
         let thaw = async {
             sleep(Duration::from_secs(5)).await;
-            send_freeze_step(&world, Step::Thaw(Thaw { freeze: 1, now_ms: 0 })).await;
+            freeze_step(&world, 1, Step::Thaw(Thaw { freeze: 1, now_ms: 0 })).await;
         };
         let eval = format!("EVAL \"{SCRIPT}\" 1 script");
         let redis = join_all([run("EXPIRE plain 60"), run(&eval)]);
@@ -289,8 +264,7 @@ fn renewal_across_groups_and_that_of_a_lock_outlast_a_freeze() {
     const TTL: Duration = Duration::from_secs(2);
     let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
     scripted::with_cluster(plan, async |world, client| {
-        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
-        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        scripted::converge(&world, &client).await;
         let run = async |command: &str| Connection::open(&world, 1).await.run(command).await;
         let lock = async || Box::pin(client.try_lock("job", "me", TTL)).await.expect("a lock");
         let token = lock().await;
@@ -299,11 +273,11 @@ fn renewal_across_groups_and_that_of_a_lock_outlast_a_freeze() {
         }
         let config = client.config().num;
         let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 6000, now_ms: 0, writes_wait: true };
-        join_all([1, 2].map(|gid| send_freeze_step_to(&world, gid, Step::Freeze(freeze)))).await;
+        join_all([1, 2].map(|gid| freeze_step(&world, gid, Step::Freeze(freeze)))).await;
         let thaw_late = async {
             sleep(TTL * 3 / 2).await;
             let thaw = Thaw { freeze: 1, now_ms: 0 };
-            join_all([1, 2].map(|gid| send_freeze_step_to(&world, gid, Step::Thaw(thaw)))).await;
+            join_all([1, 2].map(|gid| freeze_step(&world, gid, Step::Thaw(thaw)))).await;
         };
         let eval = format!("EVAL \"{SCRIPT}\" 2 a b");
         let (renewed, renewed_token, ()) = tokio::join!(run(&eval), lock(), thaw_late);
@@ -319,14 +293,11 @@ fn renewal_across_groups_outlasts_the_write_pause_of_a_cut() {
     const TTL: Duration = Duration::from_millis(500);
     let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
     scripted::with_cluster(plan, async |world, client| {
-        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
-        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        scripted::converge(&world, &client).await;
         let run = async |command: &str| Connection::open(&world, 1).await.run(command).await;
         let send = async |step: cut_request::Step| {
             for gid in [1, 2] {
-                let request = with_identity(CutRequest { gid, step: Some(step.clone()) }, Some(CLUSTER));
-                let response = Box::pin(freeze_client(&world, gid).cut(request)).await.expect("a response");
-                assert_eq!(response.into_inner().refusal, None);
+                assert!(cut_step(&world, gid, step.clone()).await, "group {gid} refused {step:?}");
             }
         };
         for key in ["a", "b", "abandoned"] {
@@ -349,8 +320,7 @@ fn renewal_across_groups_outlasts_the_write_pause_of_a_cut() {
 #[test]
 fn fence_ends_waiting_requests_and_refuses_every_kind_of_command() {
     scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
-        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
-        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        scripted::converge(&world, &client).await;
         let run = async |command: &str| Connection::open(&world, 1).await.run(command).await;
         assert_eq!(run("INCR a").await, ":1");
         // The client of an `Admin` does not wait for a cutover.
@@ -358,11 +328,11 @@ fn fence_ends_waiting_requests_and_refuses_every_kind_of_command() {
         let mut watch = client.watch(ScanRange::All, WatchOptions::default()).await.expect("a watch");
         let config = client.config().num;
         let freeze = Freeze { freeze: 1, migration: 1, config, lease_ms: 6000, now_ms: 0, writes_wait: true };
-        send_freeze_step(&world, Step::Freeze(freeze)).await;
+        freeze_step(&world, 1, Step::Freeze(freeze)).await;
         let fence = SetFence { cutover: 2, lift: false, config, now_ms: 0 };
         let set_fence = async {
             sleep(Duration::from_millis(300)).await;
-            send_freeze_step(&world, Step::Fence(fence)).await;
+            freeze_step(&world, 1, Step::Fence(fence)).await;
         };
         let watch_error = async {
             loop {
@@ -385,7 +355,7 @@ fn fence_ends_waiting_requests_and_refuses_every_kind_of_command() {
             let reply = run(command).await;
             assert!(reply.starts_with("-CLUSTERDOWN") && reply.contains("fenced"), "{command}: {reply}");
         }
-        send_freeze_step(&world, Step::Fence(SetFence { lift: true, ..fence })).await;
+        freeze_step(&world, 1, Step::Fence(SetFence { lift: true, ..fence })).await;
         assert_eq!(run("INCR a").await, ":2");
     });
 }
@@ -463,8 +433,7 @@ fn slow_flush_and_listing_script_do_not_delay_other_databases() {
 fn info_and_dbsize_count_an_acknowledged_transaction_that_a_participant_has_yet_to_finish() {
     let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
     scripted::with_cluster(plan, async |world, client| {
-        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
-        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        scripted::converge(&world, &client).await;
         Box::pin(scripted::place_leader(&world, &client, 1, 1)).await;
         Box::pin(scripted::place_leader(&world, &client, 2, 2)).await;
         let mut connection = Connection::open(&world, 3).await;

@@ -4,7 +4,6 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use flotilla_client::Ops;
-use flotilla_sim::run;
 use futures::future::{join, join_all};
 
 use super::keyspace::{Connection, disturb};
@@ -19,8 +18,7 @@ const STEPS: usize = 5;
 fn scripts_that_count_and_create_keys_are_serializable_among_other_writers() {
     let plan = scripted::plan(3, 6, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
     scripted::with_cluster(plan, async |world, client| {
-        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
-        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        scripted::converge(&world, &client).await;
         Box::pin(scripted::place_leader(&world, &client, 1, 3)).await;
         let is_done = Cell::new(false);
         let count = async |writer: usize| {

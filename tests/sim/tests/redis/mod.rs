@@ -1,8 +1,5 @@
 //! Redis clients against the nodes' own connections, pipelines, transactions and scripts.
 
-use std::collections::BTreeMap;
-use std::path::Path;
-
 use flotilla_sim::runner::SeedSummary;
 
 mod blocking;
@@ -17,8 +14,7 @@ const CLIENTS: &str =
 const FAULTS: &str = "--with crash,partition,failpoints --admins 1";
 
 fn run_seed(seed: u64, flags: &str) -> SeedSummary {
-    let options = format!("--seed {seed} {CLIENTS} --migrates false --faults-ms 4000 {flags}");
-    crate::run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."))
+    crate::run_seed(&format!("--seed {seed} {CLIENTS} --migrates false --faults-ms 4000 {flags}"))
 }
 
 #[test]

@@ -1,7 +1,5 @@
 //! The scheduler converges to the cluster setting `replicas`, and the cluster then survives what it should.
 
-use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +9,7 @@ use flotilla_sim::host::Crash;
 use flotilla_sim::net::address;
 use flotilla_sim::plan::SimPlan;
 use flotilla_sim::world::World;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::scripted;
 
@@ -57,15 +55,10 @@ fn sizes(registry: &Registry) -> Vec<usize> {
 
 /// Waits until all groups have started, none changes its replicas, and the registry `is_done`.
 async fn wait_for(client: &Client, is_done: impl Fn(&Registry) -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let registry = client.admin().registry().await.expect("the registry");
-        if is_done(&registry) && registry.groups.iter().all(|it| it.initialised && it.change.is_none()) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{registry:?}\n{:?}", client.admin().scheduler_status().await);
-        sleep(Duration::from_millis(200)).await;
-    }
+    let is_settled = |registry: &Registry| {
+        is_done(registry) && registry.groups.iter().all(|it| it.initialised && it.change.is_none())
+    };
+    scripted::wait_for_registry(client, TIMEOUT, is_settled).await;
 }
 
 #[test]
@@ -133,7 +126,5 @@ fn cluster_survives_a_zone_after_growing_and_shrinking() {
 fn groups_follow_the_setting_under_faults() {
     let faults = "crash,partition";
     let flags = "--resize --migrates false --clients 2 --faults-ms 16000";
-    let options = format!("--seed 1058 --classes {faults} --with {faults} {flags}");
-    let summary = crate::run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
-    assert_eq!(summary.violations, [], "{options}");
+    crate::assert_seed_passes(&format!("--seed 1058 --classes {faults} --with {faults} {flags}"));
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 use flotilla_client::{Client, ClientOptions, Ops, Reserver, ShardId, TopologyView};
 use flotilla_env::failpoints::failpoint;
 use flotilla_proto::kv_v1::ReserveRequest;
+use flotilla_sim::equal_deadlines;
 use flotilla_sim::liveness::key_in_shard;
 use flotilla_sim::net::{HostId, address};
 use flotilla_sim::world::{CLUSTER, World};
-use flotilla_sim::{equal_deadlines, run};
 use futures::future::{join, join_all};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::redis::keyspace::Connection;
 use crate::scripted;
 
 const INCREMENT: &str = "redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1) return 1";
@@ -25,23 +25,18 @@ const WRITERS: usize = 4;
 /// Runs `script` on two groups, each with one shard and a node of its own.
 fn simulate(script: impl AsyncFnOnce(Arc<World>, Client)) {
     scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1]), (2, vec![2])]), async |world, client| {
-        let converged = Box::pin(run::wait_for_convergence(&world, &client)).await;
-        converged.unwrap_or_else(|error| panic!("{}", error.message));
+        scripted::converge(&world, &client).await;
         assert_ne!(client.config().owner(ShardId(0)), client.config().owner(ShardId(1)));
         Box::pin(script(world, client)).await;
     });
 }
 
 async fn run_scripts(world: &Arc<World>, gateway: HostId, key: &str) {
-    let mut socket =
-        BufReader::new(world.clone().connect_redis(gateway, address(gateway)).await.expect("a connection"));
-    let arguments = ["EVAL", INCREMENT, "1", key].map(|it| format!("${}\r\n{it}\r\n", it.len()));
-    let command = format!("*4\r\n{}", arguments.concat());
+    let mut connection = Connection::open(world, gateway).await;
+    let arguments = ["EVAL", INCREMENT, "1", key].map(|it| format!("${}\r\n{it}", it.len()));
+    let command = format!("*4\r\n{}", arguments.join("\r\n"));
     for _ in 0..CALLS {
-        socket.write_all(command.as_bytes()).await.expect("a write");
-        let mut reply = String::new();
-        socket.read_line(&mut reply).await.expect("a reply");
-        assert_eq!(reply, ":1\r\n");
+        assert_eq!(connection.run(&command).await, ":1");
     }
 }
 
@@ -196,15 +191,12 @@ fn script_commits_although_its_keys_expire_faster_than_it_runs() {
         let script = async {
             let keys: Vec<_> = (1..=KEYS).map(&key).collect();
             let count = "return redis.call('incrby', 'n', redis.call('exists', unpack(KEYS)))";
-            let command = format!("EVAL \"{count}\" {KEYS} {}\r\n", keys.join(" "));
-            let mut socket =
-                BufReader::new(world.clone().connect_redis(3, address(3)).await.expect("a connection"));
-            socket.write_all(command.as_bytes()).await.expect("a write");
-            socket.read_line(&mut reply).await.expect("a reply");
+            let command = format!("EVAL \"{count}\" {KEYS} {}", keys.join(" "));
+            reply = Connection::open(&world, 3).await.run(&command).await;
             is_done.set(true);
         };
         Box::pin(join(join_all(tags.iter().map(|tag| write(tag.clone()))), join(read, script))).await;
-        let count: u64 = reply.trim().trim_start_matches(':').parse().unwrap_or_else(|_| panic!("{reply}"));
+        let count: u64 = reply.trim_start_matches(':').parse().unwrap_or_else(|_| panic!("{reply}"));
         assert!((KEYS / 4..KEYS).contains(&count), "{count} keys were left when the script committed");
     });
 }
@@ -229,13 +221,9 @@ fn script_commits_although_each_attempt_reads_another_absent_key() {
         let puts =
             keys.iter().zip(ttls).fold(Ops::new(), |ops, (key, ttl)| ops.put_with_ttl(key.clone(), "", ttl));
         client.txn(puts).await.expect("the puts");
-        let mut socket =
-            BufReader::new(world.clone().connect_redis(3, address(3)).await.expect("a connection"));
-        let command = format!("EVAL \"{COUNT}\" {KEYS} {}\r\n", keys.join(" "));
-        socket.write_all(command.as_bytes()).await.expect("a write");
-        let mut reply = String::new();
-        socket.read_line(&mut reply).await.expect("a reply");
-        assert!(reply.starts_with(':') && reply != ":0\r\n", "{reply}");
+        let command = format!("EVAL \"{COUNT}\" {KEYS} {}", keys.join(" "));
+        let reply = Connection::open(&world, 3).await.run(&command).await;
+        assert!(reply.starts_with(':') && reply != ":0", "{reply}");
     });
 }
 
@@ -252,13 +240,9 @@ fn script_does_not_see_a_held_key_outlive_one_with_the_same_deadline() {
                 ops.put_with_ttl(key.clone(), "", ttl).put_with_ttl(format!("{key}twin"), "", ttl)
             });
         client.txn(puts).await.expect("the puts");
-        let mut socket =
-            BufReader::new(world.clone().connect_redis(3, address(3)).await.expect("a connection"));
-        let command = format!("EVAL \"{FIND_TWIN}\" {KEYS} {}\r\n", keys.join(" "));
-        socket.write_all(command.as_bytes()).await.expect("a write");
-        let mut reply = String::new();
-        socket.read_line(&mut reply).await.expect("a reply");
-        assert_eq!(reply, ":1\r\n");
+        let command = format!("EVAL \"{FIND_TWIN}\" {KEYS} {}", keys.join(" "));
+        let reply = Connection::open(&world, 3).await.run(&command).await;
+        assert_eq!(reply, ":1");
     });
 }
 
@@ -276,14 +260,11 @@ fn script_commits_although_it_chooses_expiring_keys_by_the_time() {
         if exists < last then return redis.error_reply('torn or starved') end last = exists end \
         return redis.call('incrby', 'n', last)";
     simulate(async |world, _| {
-        let mut socket =
-            BufReader::new(world.clone().connect_redis(3, address(3)).await.expect("a connection"));
+        let mut connection = Connection::open(&world, 3).await;
         for script in [FILL, READ, READ_ABSENT] {
-            let command = format!("EVAL \"{NOW} {script}\" 0\r\n");
-            socket.write_all(command.as_bytes()).await.expect("a write");
-            let mut reply = String::new();
-            socket.read_line(&mut reply).await.expect("a reply");
-            assert_eq!(reply, ":1\r\n", "{script}");
+            let command = format!("EVAL \"{NOW} {script}\" 0");
+            let reply = connection.run(&command).await;
+            assert_eq!(reply, ":1", "{script}");
         }
     });
 }
@@ -295,8 +276,7 @@ fn check_with_skew(skew_ms: i64, command: &str, expected: &str) {
     const TTL: Duration = Duration::from_secs(1);
     let [fast, slow] = [0, 1].map(|shard| key_in_shard("skew", shard, 2));
     let lock = key_in_shard("lock", 0, 2);
-    let command =
-        format!("{command}\r\n").replace("LOCK", &lock).replace("FAST", &fast).replace("SLOW", &slow);
+    let command = command.replace("LOCK", &lock).replace("FAST", &fast).replace("SLOW", &slow);
     simulate(async |world, client| {
         world.host(client.config().owner(ShardId(0)).get()).clock.jump(skew_ms);
         let is_done = Cell::new(false);
@@ -308,29 +288,20 @@ fn check_with_skew(skew_ms: i64, command: &str, expected: &str) {
             }
         };
         let renew = async |key: &str| {
-            let mut socket =
-                BufReader::new(world.clone().connect_redis(3, address(3)).await.expect("a connection"));
-            let script = format!("EVAL \"return redis.call('PEXPIRE', KEYS[1], 1000)\" 1 {key}\r\n");
+            let mut connection = Connection::open(&world, 3).await;
+            let script = format!("EVAL \"return redis.call('PEXPIRE', KEYS[1], 1000)\" 1 {key}");
             while !is_done.get() {
                 let renewal = Box::pin(client.put_with_ttl(key.to_owned(), "", TTL));
                 timeout(TTL * 8 / 10, renewal).await.expect("a renewal in time").expect("a put");
-                socket.write_all(script.as_bytes()).await.expect("a write");
-                let mut reply = String::new();
-                timeout(TTL * 8 / 10, socket.read_line(&mut reply))
-                    .await
-                    .expect("a script in time")
-                    .expect("a reply");
-                assert_eq!(reply, ":1\r\n");
+                let reply = timeout(TTL * 8 / 10, connection.run(&script)).await.expect("a script in time");
+                assert_eq!(reply, ":1");
                 sleep(TTL / 10).await;
             }
         };
         let mut reply = String::new();
         let request = async {
             sleep(TTL).await;
-            let mut socket =
-                BufReader::new(world.clone().connect_redis(3, address(3)).await.expect("a connection"));
-            socket.write_all(command.as_bytes()).await.expect("a write");
-            socket.read_line(&mut reply).await.expect("a reply");
+            reply = Connection::open(&world, 3).await.run(&command).await;
             is_done.set(true);
         };
         let renewals = join_all([renew(&slow), renew(&lock)]);

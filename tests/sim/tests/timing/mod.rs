@@ -13,9 +13,8 @@ use flotilla_sim::world::World;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::scripted::{self, wait_for_state};
+use crate::scripted::{self, SECOND, wait_for_state};
 
-const SECOND: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const ROWS: usize = 16;
 

@@ -9,7 +9,6 @@ use flotilla_proto::kv_v1::{ShardPhase, ShardStatus};
 use flotilla_sim::host::Crash;
 use flotilla_sim::liveness::key_in_shard;
 use flotilla_sim::net::{FIRST_CLIENT_HOST, HostId};
-use flotilla_sim::observe::Digests;
 use flotilla_sim::plan::SimPlan;
 use flotilla_sim::world::World;
 use flotilla_sim::{observe, run};
@@ -119,7 +118,7 @@ impl Fixture {
 
     /// Returns a shard's status at the leader of group `gid`.
     pub fn shard_status(&self, shard: u32, gid: u64) -> Option<ShardStatus> {
-        let (node, _) = observe::find_leader(&observe::poll_nodes(&self.world, Digests::Skip), gid)?;
+        let node = observe::leader(&self.world, gid)?;
         let replicas = self.world.host(node).with_node(|node| node.status().replicas)?;
         let group = replicas.into_iter().find(|replica| replica.gid == gid)?.group?;
         group.shards.into_iter().find(|status| status.shard == shard)

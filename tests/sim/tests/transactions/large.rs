@@ -1,8 +1,6 @@
 //! Redis commands beyond the public limits of a transaction. Seeds run small ones through the same code with
 //! the failpoint `large_txn`.
 
-use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use flotilla_client::{GroupId, Ops, ScanRange, ShardId, WatchOptions};
@@ -125,8 +123,7 @@ fn seeds_run_large_transactions_under_faults_moves_and_backups_and_detect_a_part
     let is_detected = |seed| {
         let options =
             format!("--seed {seed} {flags} --no-faults --admins 0 --mutant large-txn-partly-applied");
-        let summary = crate::run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
-        !summary.violations.is_empty()
+        !crate::run_seed(&options).violations.is_empty()
     };
     assert!((1..=4).any(is_detected), "no seed detected the mutant");
 }

@@ -1,7 +1,5 @@
 //! Rolling upgrades, rollbacks and Finalize.
 
-use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -147,9 +145,8 @@ fn cluster_is_finalized_under_faults_and_rollbacks() {
     for (seed, faults, admins) in [(1, "network,failpoints", 0), (5, "crash", 0), (8, "crash,partition", 1)] {
         let flags = "--upgrade --migrates false --clients 2 --faults-ms 20000";
         let options = format!("--seed {seed} --classes {faults} --with {faults} --admins {admins} {flags}");
-        let summary = crate::run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
-        assert_eq!(summary.violations, [], "{options}");
-        finalized += summary.counts.get("finalized_under_faults").unwrap_or(&0);
+        let summary = crate::assert_seed_passes(&options);
+        finalized += summary.count("finalized_under_faults");
     }
     assert!(finalized > 0, "no cluster was finalized before the faults ended");
 }

@@ -6,11 +6,10 @@ use std::time::Duration;
 use flotilla_admin::users;
 use flotilla_client::access::Change;
 use flotilla_client::{Client, ClientOptions, Relay, ScanRange, WatchOptions};
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::v1::WatchRequest;
 use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_sim::host::Crash;
-use flotilla_sim::net::address;
+use flotilla_sim::net::{address, connect};
 use flotilla_sim::plan::{Overrides, SimPlan};
 use flotilla_sim::user_workload::admits;
 use flotilla_sim::world::World;
@@ -68,10 +67,7 @@ async fn revoke(client: &Client) -> Vec<u64> {
 }
 
 fn isolate(world: &World) {
-    for other in 1..NODE {
-        world.net.block(NODE, other);
-        world.net.block(other, NODE);
-    }
+    scripted::separate(world, &[NODE], &[1, 2, 3]);
 }
 
 /// Cuts the node's power, and starts it where it reaches no other node.
@@ -118,7 +114,7 @@ fn node_without_rules_admits_no_user_and_takes_none_from_a_stale_replica() {
         world.crash(3, Crash::Kill);
         assert_eq!(revoke(&client).await, [3]);
         [1, 2, NODE].into_iter().for_each(|node| assert!(world.crash(node, Crash::Kill)));
-        world.wipe_disk(NODE);
+        world.host(NODE).disk.wipe();
         [3, NODE].into_iter().for_each(|node| world.start(node));
         sleep(SETTLE).await;
         assert_eq!(admits(&world, 3, &tokens[1]).await, Some(true), "node 3 has the rules from before");
@@ -140,7 +136,7 @@ fn full_disk_neither_blocks_a_revocation_nor_undoes_it() {
             }
             assert_eq!(revoke(&client).await, [0; 0]);
             assert_eq!(answers(&world, &tokens).await, [Some(true), Some(false)]);
-            world.heal_disk(NODE);
+            world.host(NODE).disk.heal();
             if has_space_before_restart {
                 sleep(SETTLE).await;
             }
@@ -161,7 +157,7 @@ fn watches_and_relayed_calls_count_against_the_limits_of_the_node() {
         // The status shows only what ordinary users hold.
         let token = "flotilla_harness-a".parse().expect("a valid token");
         let env = world.anonymous_env(1).with_credentials(None, Some(&token));
-        let service = env.network.connect(&address(NODE), ConnectionClass::Client).expect("an address");
+        let service = connect(&env, &address(NODE));
         // The simulated network buffers the responses of this method, so the call does not return.
         let at_gateway = async || KvClient::new(service.clone()).watch(WatchRequest::default()).await;
         let relayed = async {

@@ -128,10 +128,7 @@ fn cursor_stays_valid_across_a_move_a_snapshot_and_a_power_cut() {
         }
         NODES.iter().for_each(|node| assert_eq!(world.crash(*node, Crash::PowerCut), *node != NODES[0]));
         run::heal(&world);
-        Box::pin(run::wait_for_convergence(&world, &client))
-            .await
-            .map_err(|it| it.message)
-            .expect("agreement");
+        scripted::converge(&world, &client).await;
         client.admin().transfer_leader(GroupId(target), NODES[0]).await.expect("a transfer");
         sleep(Duration::from_secs(3)).await;
         assert_eq!(leader(&world, target), NODES[0], "the replica that was down serves the events");
