@@ -121,7 +121,8 @@ pub(crate) fn random_op(
         let absent: Vec<_> = options.groups.iter().filter(|(gid, _)| !live.contains(gid)).collect();
         rng.pick(&absent).map(|(gid, nodes)| AdminOp::Join(*gid, nodes.clone()))
     } else if number < join + leave {
-        let can_leave = live.len() > options.groups_min.max(1);
+        // Concurrent admins may still ask for the last group to leave, which the controller refuses.
+        let can_leave = live.len() > 1;
         rng.pick(&live).filter(|_| can_leave).map(|gid| AdminOp::Leave(*gid))
     } else if number < join + leave + moves {
         let shard = u32::try_from(rng.below(owners.len() as u64)).ok()?;

@@ -26,9 +26,6 @@ pub struct AdminOptions {
     pub first_client: u64,
     /// The groups that may join, as (gid, nodes).
     pub groups: Vec<(u64, Vec<u64>)>,
-    /// The minimum number of groups to keep, at least 1. Each admin checks its own cached topology, so
-    /// concurrent leaves may go below this. The controller refuses to remove the last group.
-    pub groups_min: usize,
     /// The range of the random delay before each operation of an admin.
     pub interval: Range<Duration>,
     /// The relative weights of joins, leaves, moves and other operations, in that order. The others are
@@ -47,7 +44,6 @@ impl Default for AdminOptions {
             admins: 2,
             first_client: 1_000_000,
             groups: Vec::new(),
-            groups_min: 1,
             interval: Duration::from_millis(200)..Duration::from_secs(2),
             weights: [1, 1, 3, 0],
             unsettled_configs_max: u64::MAX,

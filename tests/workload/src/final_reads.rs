@@ -1,10 +1,11 @@
 //! Reads every key once more at the end of a run, so that the checkers can detect lost writes. Values with a
 //! short TTL must have expired by then.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_checker::history::{Action, HistoryLine, OpOutcome};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -53,7 +54,7 @@ pub async fn final_reads(
     }
     let failed: Vec<(String, String)> = readers.join_all().await.into_iter().flatten().collect();
     let mut unread: Vec<String> = failed.iter().map(|(key, _)| key.clone()).collect();
-    unread.append(&mut remaining.lock().unwrap_or_else(PoisonError::into_inner));
+    unread.append(&mut remaining.lock());
     if unread.is_empty() {
         return Ok(());
     }
@@ -84,7 +85,7 @@ async fn read_all(
     };
     let client_id = context.new_client_id();
     loop {
-        let next = remaining.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let next = remaining.lock().pop();
         let key = next?;
         loop {
             let operation = execute(&client, context.stopwatch(), client_id, &key, Action::Get).await;

@@ -72,8 +72,7 @@ impl GatewayClient {
 
     /// Returns the node for the next call, which is usually that of the last one.
     fn node(&self) -> KvClient<GrpcService> {
-        let skip = if self.rng.permille(100) { self.rng.below(self.nodes.len() as u64) } else { 0 };
-        let skip = usize::try_from(skip).unwrap_or(0);
+        let skip = if self.rng.permille(100) { self.rng.index(self.nodes.len()) } else { 0 };
         self.nodes[(self.current.fetch_add(skip, Ordering::Relaxed) + skip) % self.nodes.len()].clone()
     }
 

@@ -4,7 +4,6 @@
 //! keys. Every error response but 504 counts as not applied, so the checkers test that claim.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,12 +15,12 @@ use hyper::{Request, Response};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::gateway::reply;
-use crate::redis::lock;
 use crate::txn_request::{KeyAction, TxnReply, TxnRequest};
 
 /// How long an unused connection stays open. It is below the node's limit.
@@ -47,7 +46,7 @@ impl HttpTarget {
 
     /// Returns the numbers of acknowledged requests by method and route, such as `POST append`.
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        lock(&self.counts).clone()
+        self.counts.lock().clone()
     }
 
     /// Returns the Prometheus metrics of the node at index `node`, or `None` if the request fails.
@@ -91,7 +90,7 @@ impl HttpTarget {
         let body = body.collect().await.map_err(|error| unknown(&error))?.to_bytes();
         let etag = head.headers.get("etag").and_then(|tag| tag.to_str().ok()?.trim_matches('"').parse().ok());
         let reply = to_reply(method, head.status.as_u16(), etag, body)?;
-        *lock(&self.counts).entry(format!("{method} {route}")).or_default() += 1;
+        *self.counts.lock().entry(format!("{method} {route}")).or_default() += 1;
         Ok(Some(reply))
     }
 
@@ -117,7 +116,7 @@ impl HttpTarget {
             done: *action == Action::Get || result["found"].as_bool().unwrap_or(true),
             ..json_reply(result)
         });
-        *lock(&self.counts).entry("POST txn".to_owned()).or_default() += 1;
+        *self.counts.lock().entry("POST txn".to_owned()).or_default() += 1;
         Ok(TxnReply { succeeded, replies: replies.collect(), counter: None })
     }
 

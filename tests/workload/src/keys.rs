@@ -1,8 +1,7 @@
 //! The pool of keys that a set of workers shares.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use flotilla_types::shard_of_key;
+use parking_lot::Mutex;
 
 use crate::options::{OPS_PER_KEY_MAX, WorkloadOptions};
 use flotilla_env::Rng;
@@ -72,26 +71,26 @@ impl KeyPool {
 
     /// Draws a key and counts one operation against its limit.
     pub fn random_key(&self, rng: &Rng) -> Key {
-        let mut entries = self.entries();
-        let index = usize::try_from(rng.below(self.regular_keys as u64)).unwrap_or(0);
+        let mut entries = self.entries.lock();
+        let index = rng.index(self.regular_keys);
         self.take(&mut entries, index, self.ops_max)
     }
 
     /// Returns the key for values with a TTL and counts one operation against its limit.
     pub fn ttl_key(&self) -> Key {
-        self.take(&mut self.entries(), self.regular_keys, OPS_PER_EXPIRING_KEY)
+        self.take(&mut self.entries.lock(), self.regular_keys, OPS_PER_EXPIRING_KEY)
     }
 
     /// Returns the counter and counts one operation against its limit.
     pub fn counter_key(&self) -> Key {
-        self.take(&mut self.entries(), self.regular_keys + 1, OPS_PER_COUNTER)
+        self.take(&mut self.entries.lock(), self.regular_keys + 1, OPS_PER_COUNTER)
     }
 
     /// Draws up to [`EXTRA_TXN_KEYS_MAX`] other keys in the same shard as `key`, and counts one operation
     /// against each.
     pub fn same_shard_keys(&self, key: &Key, shards: u32, rng: &Rng) -> Vec<Key> {
         let shard = |name: &str| shard_of_key(name.as_bytes(), shards);
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         let is_same_shard = |index: &usize| {
             let PoolEntry { generation, ops } = entries[*index];
             let name = self.key_name(*index, generation);
@@ -105,8 +104,8 @@ impl KeyPool {
 
     /// Draws a current key and returns the range of keys with the same kind and generation.
     pub fn random_range(&self, rng: &Rng) -> KeyRange {
-        let entries = self.entries();
-        let index = usize::try_from(rng.below(self.regular_keys as u64 + 1)).unwrap_or(0);
+        let entries = self.entries.lock();
+        let index = rng.index(self.regular_keys + 1);
         let kind = self.kind(index);
         let generation = entries[index].generation;
         let same_kind = (0..entries.len()).filter(|index| self.kind(*index) == kind);
@@ -118,14 +117,10 @@ impl KeyPool {
 
     /// Returns every key drawn so far, including retired ones.
     pub fn used_keys(&self) -> Vec<String> {
-        let entries = self.entries();
+        let entries = self.entries.lock();
         let used = entries.iter().enumerate().filter(|(_, entry)| entry.ops > 0);
         used.flat_map(|(index, entry)| (0..=entry.generation).map(move |past| self.key_name(index, past)))
             .collect()
-    }
-
-    fn entries(&self) -> MutexGuard<'_, Vec<PoolEntry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn take(&self, entries: &mut [PoolEntry], index: usize, ops_max: u64) -> Key {

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -15,11 +14,11 @@ use flotilla_checker::invariants::dump_consistency::LOCK_KEY;
 use flotilla_client::{Client, Lock, LockLost, LockOptions};
 use flotilla_env::Rng;
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::WorkloadContext;
-use crate::redis::lock;
 
 const TTL: Duration = Duration::from_secs(2);
 /// How long a client keeps the lock, even after losing it. Some terms outlast the TTL.
@@ -114,7 +113,7 @@ impl LockWorkload {
         let options = LockOptions { ttl: TTL, wait: Some(TTL), ..LockOptions::default() };
         let Ok(held) = Box::pin(client.lock(LOCK_KEY, options)).await else { return Ok(()) };
         let token = held.token();
-        if token <= earlier || !lock(&self.tokens).insert(token) {
+        if token <= earlier || !self.tokens.lock().insert(token) {
             return Err(format!("token {token} was issued twice, or after token {earlier}"));
         }
         let end = Instant::now() + term;
@@ -135,7 +134,7 @@ impl LockWorkload {
     /// Relies on `held` until `end`, or until it cannot be renewed.
     async fn check_sole_holder(&self, held: &Lock, end: Instant) -> Result<(), String> {
         let token = held.token();
-        if let Some(other) = lock(&self.holder).replace(token) {
+        if let Some(other) = self.holder.lock().replace(token) {
             return Err(format!("tokens {other} and {token} hold the lock at the same time"));
         }
         let latest = self.highest_token();
@@ -145,11 +144,11 @@ impl LockWorkload {
         if let Ok(LockLost::Broken) = timeout_at(end, held.lost()).await {
             return Err(format!("the lock with token {token} ended although it was renewed in time"));
         }
-        *lock(&self.holder) = None;
+        *self.holder.lock() = None;
         Ok(())
     }
 
     fn highest_token(&self) -> u64 {
-        lock(&self.tokens).last().copied().unwrap_or(0)
+        self.tokens.lock().last().copied().unwrap_or(0)
     }
 }

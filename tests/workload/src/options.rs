@@ -7,6 +7,8 @@ use std::time::Duration;
 pub const WORKERS_PER_KEY_MAX: usize = 10;
 /// The maximum number of operations on one key.
 pub const OPS_PER_KEY_MAX: u64 = 200;
+/// The range of the very short timeouts that provoke unknown outcomes.
+pub(crate) const SHORT_TIMEOUT: Range<Duration> = Duration::from_millis(1)..Duration::from_millis(50);
 
 /// The options of a [`Workload`](crate::Workload).
 #[derive(Clone, Debug)]
@@ -48,8 +50,6 @@ pub struct WorkloadOptions {
     pub repeat_per_mille: u32,
     /// The share of operations, per mille, that get a very short timeout to provoke unknown outcomes.
     pub short_timeout_per_mille: u32,
-    /// The range of those short timeouts.
-    pub short_timeout: Range<Duration>,
     /// The share of operations, per mille, after which the worker replaces its client with a new one.
     pub reconnect_per_mille: u32,
     /// The number of operations after which each worker exits, or `None` to run until stopped.
@@ -100,7 +100,6 @@ impl Default for WorkloadOptions {
             counter_per_mille: 30,
             repeat_per_mille: 30,
             short_timeout_per_mille: 5,
-            short_timeout: Duration::from_millis(1)..Duration::from_millis(50),
             reconnect_per_mille: 1,
             ops_per_client: None,
             uses_gateway: false,

@@ -1,8 +1,7 @@
 //! Destinations for history lines.
 
-use std::sync::{Mutex, PoisonError};
-
 use flotilla_checker::history::HistoryLine;
+use parking_lot::Mutex;
 
 /// A destination for history lines. Many async tasks call it concurrently, so it must not block for long.
 pub trait HistorySink: Send + Sync + 'static {
@@ -25,12 +24,12 @@ pub struct MemorySink {
 impl MemorySink {
     /// Removes and returns the lines collected so far.
     pub fn take(&self) -> Vec<HistoryLine> {
-        std::mem::take(&mut *self.lines.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.lines.lock())
     }
 }
 
 impl HistorySink for MemorySink {
     fn put(&self, line: HistoryLine) {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner).push(line);
+        self.lines.lock().push(line);
     }
 }

@@ -12,7 +12,7 @@ use crate::execute::execute;
 use crate::gateway::GatewayClient;
 use crate::generator::{LastValues, random_action, random_counter_action, random_txn};
 use crate::keys::{Key, KeyPool};
-use crate::options::WorkloadOptions;
+use crate::options::{SHORT_TIMEOUT, WorkloadOptions};
 use crate::redis::{RedisClient, find_reordered};
 use crate::repeat::execute_repeatedly;
 use crate::scan::scan;
@@ -100,11 +100,9 @@ impl Worker {
         let stopwatch = self.context.stopwatch();
         // Use the worker's number, because logical client ids depend on the interleaving of workers.
         let token = format!("{}{}.{op_index}", options.prefix, self.number);
-        let short_timeout = rng
-            .permille(options.short_timeout_per_mille.into())
-            .then(|| rng.duration(options.short_timeout.clone()));
-        let timeout =
-            short_timeout.map_or(client.timeout(), |timeout| timeout.max(Duration::from_micros(100)));
+        let short_timeout =
+            rng.permille(options.short_timeout_per_mille.into()).then(|| rng.duration(SHORT_TIMEOUT));
+        let timeout = short_timeout.unwrap_or(client.timeout());
         let client = &client.with_timeout(timeout);
         if let Some(redis) = &self.redis {
             if !rng.permille(REDIS_TXN_PER_MILLE) {
@@ -235,7 +233,7 @@ impl Worker {
         }
         // The first two calls often time out while their write is still in flight.
         let keyed = client.with_idempotency_key(token.to_owned());
-        let impatient = || keyed.with_timeout(rng.duration(self.options.short_timeout.clone()));
+        let impatient = || keyed.with_timeout(rng.duration(SHORT_TIMEOUT));
         let clients = [impatient(), impatient(), keyed.clone()];
         let (operation, was_repeated) =
             Box::pin(execute_repeatedly(&clients, &self.context, client_id, key, action)).await;

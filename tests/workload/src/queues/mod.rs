@@ -10,16 +10,17 @@
 mod check;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_checker::history::OpOutcome;
 use flotilla_env::Rng;
+use parking_lot::Mutex;
 use redis::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::redis::{RedisClient, RedisTarget, lock};
+use crate::redis::{RedisClient, RedisTarget};
 use crate::stopwatch::Stopwatch;
 use check::{NEVER, QueueHistory};
 
@@ -245,10 +246,10 @@ impl QueueWorkload {
     /// # Errors
     /// Describes the first violation.
     pub fn check(&self, waiting: &[Vec<u64>]) -> Result<(), String> {
-        if let Some(violation) = lock(&self.violations).first() {
+        if let Some(violation) = self.violations.lock().first() {
             return Err(violation.clone());
         }
-        for ((queue, history), waiting) in QUEUES.iter().zip(lock(&self.histories).iter()).zip(waiting) {
+        for ((queue, history), waiting) in QUEUES.iter().zip(self.histories.lock().iter()).zip(waiting) {
             history.check(waiting).map_err(|violation| format!("{queue:?}: {violation}"))?;
         }
         Ok(())
@@ -294,7 +295,7 @@ impl QueueWorkload {
             if !matches!(result, Err(OpOutcome::Fail { .. })) {
                 let returned_ns = if result.is_ok() { self.stopwatch.now_ns() } else { NEVER };
                 let pushes = jobs.clone().map(|job| (job, called_ns..returned_ns));
-                lock(&self.histories)[queue as usize].pushes.extend(pushes);
+                self.histories.lock()[queue as usize].pushes.extend(pushes);
             }
             sleep(rng.duration(Duration::ZERO..2 * interval)).await;
         }
@@ -308,7 +309,7 @@ impl QueueWorkload {
             let result = self.send(&client, &queue.pop(Duration::from_millis(timeout_ms))).await;
             let returned_ns = self.stopwatch.now_ns();
             {
-                let history = &mut lock(&self.histories)[queue as usize];
+                let history = &mut self.histories.lock()[queue as usize];
                 match result.map(|reply| jobs(&reply).pop()) {
                     Ok(Some(job)) => {
                         client.count_ack(&queue.pops_counter());
@@ -332,24 +333,24 @@ impl QueueWorkload {
         let claim = format!("XAUTOCLAIM stream g {number:0JOB_DIGITS$} 0 0 COUNT 9999 JUSTID");
         while Instant::now() < end {
             sleep(rng.duration(Duration::ZERO..2 * interval)).await;
-            let earlier = lock(&self.acknowledged).clone();
+            let earlier = self.acknowledged.lock().clone();
             let Ok(reply) = self.send(&client, &claim).await else { continue };
             // The first id is the cursor.
             let claimed: Vec<_> = ids(&reply).into_iter().skip(1).collect();
             if let Some(id) = claimed.iter().find(|id| earlier.contains(*id)) {
-                lock(&self.violations).push(format!("entry {id:?} was claimed after its XACK"));
+                self.violations.lock().push(format!("entry {id:?} was claimed after its XACK"));
             }
             let Some(&(ms, sequence)) = claimed.get(rng.index(2)) else { continue };
             let id = format!("{ms}-{sequence}");
             let commands = format!("MULTI; XACK stream g {id}; SADD acknowledged {id}; EXEC");
             let Ok(reply) = self.send(&client, &commands).await else { continue };
             let is_consistent = match reply.as_sequence() {
-                Some([Value::Int(1), Value::Int(1)]) => lock(&self.acknowledged).insert((ms, sequence)),
+                Some([Value::Int(1), Value::Int(1)]) => self.acknowledged.lock().insert((ms, sequence)),
                 Some([Value::Int(0), Value::Int(0)]) => true,
                 _ => false,
             };
             if !is_consistent {
-                lock(&self.violations).push(format!("entry {id} was not acknowledged once: {reply:?}"));
+                self.violations.lock().push(format!("entry {id} was not acknowledged once: {reply:?}"));
             }
             client.count_ack("stream_acks");
         }
@@ -361,7 +362,7 @@ impl QueueWorkload {
         while Instant::now() < end {
             let queue = QUEUES[rng.index(QUEUES.len())];
             if let Ok(reply) = self.send(&client, queue.read()).await {
-                lock(&self.violations).extend(queue.waiting_jobs(&reply).err());
+                self.violations.lock().extend(queue.waiting_jobs(&reply).err());
             }
             let [key, other] = [(); 2].map(|()| format!("{SCRATCH_PREFIX}{}", rng.index(3)));
             let change = match rng.index(5) {
@@ -399,7 +400,7 @@ impl QueueWorkload {
         if let Err(OpOutcome::Fail { reason }) = &result
             && ["corrupt", "WRONGTYPE", "NOGROUP"].iter().any(|word| reason.contains(word))
         {
-            lock(&self.violations).push(reason.clone());
+            self.violations.lock().push(reason.clone());
         }
         result
     }

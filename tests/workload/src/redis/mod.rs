@@ -11,13 +11,14 @@ pub(crate) mod pubsub;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_checker::history::{Action, ByteString, OpOutcome, Operation};
 use flotilla_env::Rng;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, Client, Cmd, ProtocolVersion, RedisConnectionInfo, RedisResult, Value, cmd,
@@ -116,7 +117,7 @@ impl RedisTarget {
     /// Returns the numbers of acknowledged requests by workload and form, such as `bank_watch`, and those of
     /// `error_replies`, `lost_replies` and `watch_conflicts`.
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        lock(&self.counts).clone()
+        self.counts.lock().clone()
     }
 
     /// Returns the forms of request that a [`Workload`](crate::Workload) and a
@@ -152,7 +153,7 @@ impl RedisTarget {
     }
 
     fn count(&self, name: &str) {
-        *lock(&self.counts).entry(name.to_owned()).or_default() += 1;
+        *self.counts.lock().entry(name.to_owned()).or_default() += 1;
     }
 }
 
@@ -301,7 +302,7 @@ impl RedisClient {
         let actions = request.branch(succeeded);
         let commands = to_multi(actions).into_iter().map(|command| (command, Access::of(request))).collect();
         let reply = self.send(&connection, commands, deadline).await.pop().expect("the outcome of EXEC").0?;
-        lock(&self.idle).1 = Some(connection);
+        self.idle.lock().1 = Some(connection);
         if reply == Value::Nil {
             self.target.count("watch_conflicts");
             return Err(OpOutcome::Fail { reason: "redis: a watched key has changed".to_owned() });
@@ -323,7 +324,7 @@ impl RedisClient {
         };
         let replies = self.send(&connection, commands, deadline).await;
         if replies.iter().all(|(result, _)| result.is_ok()) {
-            lock(&self.idle).1 = Some(connection);
+            self.idle.lock().1 = Some(connection);
         }
         replies
     }
@@ -378,7 +379,7 @@ impl RedisClient {
     /// connection back unless a command fails.
     async fn connection(&self, deadline: Instant) -> Result<MultiplexedConnection, OpOutcome> {
         let address = {
-            let (node, connection) = &mut *lock(&self.idle);
+            let (node, connection) = &mut *self.idle.lock();
             if let Some(connection) = connection.take().filter(|_| !self.rng.permille(SWITCH_PER_MILLE)) {
                 return Ok(connection);
             }
@@ -422,10 +423,6 @@ pub(crate) fn find_reordered(
         });
         reordered.next().map(|(_, write)| [get, write])
     })
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! One client of the transaction workload: sends requests and records them as [`Transaction`] lines.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use flotilla_checker::history::{
@@ -10,6 +10,7 @@ use flotilla_checker::history::{
 use flotilla_checker::txn::{Access, Step, Transaction, TxnKind, TxnOutcome};
 use flotilla_client::{Client, ClientError};
 use flotilla_env::Rng;
+use parking_lot::Mutex;
 use tokio::time::{Duration, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -18,6 +19,7 @@ use crate::context::WorkloadContext;
 use crate::execute::{error_outcome, execute};
 use crate::gateway::{GatewayClient, GatewayRequest};
 use crate::keys::KeyRange;
+use crate::options::SHORT_TIMEOUT;
 use crate::redis::RedisClient;
 use crate::scan::scan;
 use crate::txn_request::{KeyAction, TxnReply, TxnRequest};
@@ -220,7 +222,7 @@ impl TxnClient {
         let timestamps = (called_ns, self.context.stopwatch().now_ns());
         let record =
             |steps, outcome| self.record(self.client_id, TxnKind::Closure, 0, steps, timestamps, outcome);
-        let mut runs = runs.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut runs = runs.into_inner();
         let last = runs.pop().unwrap_or_default();
         runs.into_iter().for_each(|steps| record(steps, aborted("the closure ran again")));
         match &result {
@@ -248,8 +250,7 @@ impl TxnClient {
         }
         // The first call is often dropped while it is in flight, so that the two run concurrently.
         let client = self.client.with_idempotency_key(self.unique());
-        let first =
-            call(Some(self.rng.duration(self.options.short_timeout.clone())), request.send(&client)).await;
+        let first = call(Some(self.rng.duration(SHORT_TIMEOUT)), request.send(&client)).await;
         match (first, call(None, request.send(&client)).await) {
             (Err(OpOutcome::Fail { .. }), second) | (_, second @ Ok(_)) => second,
             (first, Err(_)) => first,
@@ -258,8 +259,7 @@ impl TxnClient {
 
     fn short_timeout(&self) -> Option<Duration> {
         let is_short = self.rng.permille(self.options.short_timeout_per_mille.into());
-        is_short
-            .then(|| self.rng.duration(self.options.short_timeout.clone()).max(Duration::from_micros(100)))
+        is_short.then(|| self.rng.duration(SHORT_TIMEOUT))
     }
 
     /// Returns the client for the next call, and the time after which to drop that call, if any.
@@ -332,13 +332,12 @@ async fn run_closure(
     rolls_back: bool,
     runs: &Mutex<Vec<Vec<Step>>>,
 ) -> Result<(), ClosureError> {
-    let lock = || runs.lock().unwrap_or_else(PoisonError::into_inner);
     let push = |key: &str, action: &Action, value: Option<Bytes>| {
         let reply = OpReply { value: value.map(ByteString), done: true, ..OpReply::default() };
-        let mut runs = lock();
+        let mut runs = runs.lock();
         push_step(runs.last_mut().expect("a run has begun"), key.to_owned().into(), action, Some(&reply));
     };
-    lock().push(Vec::new());
+    runs.lock().push(Vec::new());
     let mut values = Vec::new();
     for key in keys {
         let value = tx.get(key.clone()).await?;

@@ -58,8 +58,6 @@ pub struct TxnOptions {
     pub think_time: Range<Duration>,
     /// The share of calls, per mille, that get a very short timeout or are dropped while they are in flight.
     pub short_timeout_per_mille: u32,
-    /// The range of those short timeouts.
-    pub short_timeout: Range<Duration>,
     /// How long a watcher stays stopped before it resumes from its cursor.
     pub watcher_pause: Range<Duration>,
     /// How long the cluster is certain to retain events. Pass zero if its clocks may jump far, or if the
@@ -82,7 +80,6 @@ impl TxnOptions {
             watchers: 4,
             think_time: Duration::ZERO..Duration::from_millis(100),
             short_timeout_per_mille: 50,
-            short_timeout: Duration::from_millis(1)..Duration::from_millis(50),
             watcher_pause: Duration::ZERO..Duration::from_secs(1),
             retention: Duration::ZERO,
             uses_gateway: false,
