@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use flotilla_cli::GlobalArgs;
 use flotilla_env::Credentials;
 use serde::{Deserialize, Serialize};
 
@@ -19,9 +20,6 @@ use crate::bench::target::Target;
 use crate::bench::target_state::TargetState;
 use crate::bench::watchers::Watchers;
 
-/// The default timeout for connecting and for each operation.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// A system under test, with its endpoints, its server processes and the state that is kept between runs.
 #[derive(Clone, Debug)]
 pub struct BenchTarget {
@@ -34,37 +32,20 @@ pub struct BenchTarget {
 }
 
 impl BenchTarget {
-    /// Creates a target without connecting to it.
+    /// Creates a target without connecting to it. Resource usage is reported for the local processes that
+    /// listen on `endpoints`.
     ///
-    /// `run_id` must differ from that of any earlier benchmark process that wrote to the target. `servers`
-    /// are the processes whose resource usage is reported. If it is empty, they are looked up by the ports of
-    /// `endpoints`.
-    pub fn new(
-        target: Target,
-        endpoints: Vec<String>,
-        servers: Processes,
-        run_id: u32,
-        plan: &BenchPlan,
-    ) -> Self {
-        let servers = if servers.is_empty() { Processes::listening_on(&endpoints) } else { servers };
+    /// The timeout of `global` applies to connecting and to each operation, which never gets more than 10 s.
+    /// Only Flotilla and its gateway use its credentials.
+    pub fn new(target: Target, endpoints: Vec<String>, global: &GlobalArgs, plan: &BenchPlan) -> Self {
         Self {
+            servers: Processes::listening_on(&endpoints),
             endpoints,
-            credentials: Credentials::default(),
-            servers,
-            target_state: TargetState::new(target, run_id, plan),
-            timeout: DEFAULT_TIMEOUT,
+            credentials: global.credentials.clone(),
+            target_state: TargetState::new(target, rand::random(), plan),
+            timeout: global.timeout,
             spreads_connections: false,
         }
-    }
-
-    /// Sets the timeout for connecting and for each operation. Operations never get more than 10 s.
-    pub fn with_timeout(self, timeout: Duration) -> Self {
-        Self { timeout, ..self }
-    }
-
-    /// Sets the credentials for a secure Flotilla cluster. Other targets ignore them.
-    pub fn with_credentials(self, credentials: Credentials) -> Self {
-        Self { credentials, ..self }
     }
 
     /// Gives each connection one of the endpoints in turn. etcd's followers then serve clients too, which
@@ -88,8 +69,8 @@ impl BenchTarget {
 
     /// Opens new connections and runs `plan` once.
     ///
-    /// The `keys`, `prefix`, `value_bytes` and `watched_keys` of `plan` must be those that were passed to
-    /// [`Self::new`], because verification spans runs.
+    /// The `keys`, `prefix` and `value_bytes` of `plan` must be those that were passed to [`Self::new`],
+    /// because verification spans runs.
     ///
     /// # Errors
     /// Fails if the plan is invalid, the target is unreachable, or the keys for a read workload cannot be

@@ -58,12 +58,6 @@ pub struct BenchPlan {
     pub warm_up: Duration,
     /// The prefix of all keys.
     pub prefix: String,
-    /// The approximate number of keys whose writes and reads are verified. 0 watches no keys.
-    pub watched_keys: u32,
-    /// Whether an earlier run has written all keys, so that prefilling can be skipped.
-    pub prefilled: bool,
-    /// The seed for the choice of keys and operations.
-    pub seed: u64,
 }
 
 impl Default for BenchPlan {
@@ -82,9 +76,6 @@ impl Default for BenchPlan {
             duration: Duration::from_secs(10),
             warm_up: Duration::from_secs(2),
             prefix: "bench:".to_owned(),
-            watched_keys: 500,
-            prefilled: false,
-            seed: 1,
         }
     }
 }

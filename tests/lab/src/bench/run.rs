@@ -21,7 +21,7 @@ use crate::bench::progress::RunProgress;
 use crate::bench::report::{BenchReport, RawResults};
 use crate::bench::stats::{LatencyRecorder, histogram};
 use crate::bench::store::Store;
-use crate::bench::target_state::TargetState;
+use crate::bench::target_state::{TargetState, WATCHED_KEYS};
 use crate::bench::verify::Verifier;
 use crate::bench::worker::{RunState, Worker};
 
@@ -65,7 +65,7 @@ fn new_run_state(target_state: &mut TargetState, plan: &BenchPlan, duration: Dur
     let is_append = plan.op == Op::Append;
     let keys = if is_append { target_state.append_keys(plan) } else { TargetState::keys(plan) };
     let verifier = match is_append {
-        true => Arc::new(Verifier::new(plan.keys, plan.watched_keys)),
+        true => Arc::new(Verifier::new(plan.keys, WATCHED_KEYS)),
         false => target_state.verifier.clone(),
     };
     let begin = Instant::now();

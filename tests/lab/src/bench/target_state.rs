@@ -10,6 +10,10 @@ use crate::bench::value::ValueCodec;
 use crate::bench::verify::Verifier;
 use crate::bench::ycsb::Inserts;
 
+/// The approximate number of keys whose writes and reads are verified. Each operation on them takes about 40
+/// bytes of memory until the run ends.
+pub const WATCHED_KEYS: u32 = 500;
+
 /// The state of one target across several runs on the same keys.
 #[derive(Clone, Debug)]
 pub struct TargetState {
@@ -39,8 +43,8 @@ impl TargetState {
             run_id,
             epoch: Instant::now(),
             codec: Arc::new(ValueCodec::new(run_id, plan.value_bytes)),
-            verifier: Arc::new(Verifier::new(plan.keys, plan.watched_keys)),
-            filled: plan.prefilled,
+            verifier: Arc::new(Verifier::new(plan.keys, WATCHED_KEYS)),
+            filled: false,
             inserts: Arc::new(Inserts::new(plan.keys)),
             last_client_id: 0,
         }

@@ -18,6 +18,8 @@ use crate::bench::value::{DecodedValue, ValueCodec, WriteTag};
 use crate::bench::verify::{Access, Verifier, WriteOutcome};
 use crate::bench::ycsb::{self, Inserts, Request};
 
+/// The seed for the choice of keys and operations.
+const SEED: u64 = 1;
 /// The delay after a failed operation, which prevents a busy loop against a server that is down.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 /// How often the second key of a transaction is drawn at most, in search of one in the right group.
@@ -87,7 +89,7 @@ pub struct Worker<S> {
 impl<S: Store> Worker<S> {
     /// Creates a client on the connection `store`. `id` must be unique across the runs on this target.
     pub fn new(store: S, shared: Arc<RunState>, index: usize, id: u32) -> Self {
-        let rng = Rng::new(shared.plan.seed).fork("worker", u64::from(id));
+        let rng = Rng::new(SEED).fork("worker", u64::from(id));
         Self { store, shared, index, id, writes: 0, rng }
     }
 

@@ -15,10 +15,9 @@ use crate::bench::compare::{BenchTarget, ComparisonRow, compare_targets};
 use crate::bench::disk::{FsyncLatency, measure as measure_disk};
 use crate::bench::host::HostInfo;
 use crate::bench::keys::Distribution;
-use crate::bench::matrix::Matrix;
+use crate::bench::matrix::default_connections;
 use crate::bench::op::Op;
 use crate::bench::plan::{BenchPlan, LoadMode};
-use crate::bench::processes::Processes;
 use crate::bench::report::BenchReport;
 use crate::bench::target::Target;
 
@@ -69,10 +68,6 @@ pub struct TargetArgs {
     /// Address of the Redis server
     #[arg(long, value_name = "ENDPOINT", default_value = "127.0.0.1:6379", value_parser = endpoints::parse)]
     redis: Endpoints,
-    /// Process ids of the servers, for CPU and memory statistics [default: the local processes that listen on
-    /// the endpoints]
-    #[arg(long, value_name = "PID", value_delimiter = ',')]
-    server_pids: Vec<u32>,
     /// Directory in which to measure fsync latency; it should be on the same disk as the servers' data
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub disk: PathBuf,
@@ -103,19 +98,9 @@ pub struct WorkloadArgs {
     #[arg(long, value_name = "N", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=1000))]
     rounds: u16,
-    /// Number of keys to check for lost writes and stale reads; 0 disables these checks. Each operation on
-    /// them takes about 40 bytes of memory until the run ends
-    #[arg(long, value_name = "N", default_value_t = 500)]
-    verify_keys: u32,
-    /// Reuse the keys that an earlier run prefilled; --keys, --prefix and --value-size must be the same
-    #[arg(long)]
-    prefilled: bool,
     /// Prefix of all keys
     #[arg(long, default_value = "bench:")]
     prefix: String,
-    /// Random seed for the choice of keys and operations
-    #[arg(long, value_name = "S", default_value_t = 1)]
-    seed: u64,
 }
 
 pub(super) fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
@@ -132,7 +117,7 @@ impl WorkloadArgs {
         BenchPlan {
             op: Op::Put,
             clients,
-            connections: Matrix::connections(clients),
+            connections: default_connections(clients),
             keys: self.keys,
             distribution: self.distribution,
             value_bytes: self.value_size,
@@ -141,9 +126,6 @@ impl WorkloadArgs {
             duration: self.duration,
             warm_up: self.warm_up,
             prefix: self.prefix.clone(),
-            watched_keys: self.verify_keys,
-            prefilled: self.prefilled,
-            seed: self.seed,
             ..BenchPlan::default()
         }
     }
@@ -170,17 +152,7 @@ impl TargetArgs {
                 Target::Etcd => &self.etcd,
                 Target::Redis => &self.redis,
             };
-            let pids = Processes::new(self.server_pids.iter().copied());
-            bench_targets.push(
-                BenchTarget::new(target, endpoints.0.clone(), pids, rand::random(), plan)
-                    .with_credentials(global.credentials.clone())
-                    .with_timeout(global.timeout),
-            );
-        }
-        if bench_targets.len() > 1 && !self.server_pids.is_empty() {
-            return Err(exit::usage_error(
-                "--server-pids requires a single target: omit it to find the servers by their ports",
-            ));
+            bench_targets.push(BenchTarget::new(target, endpoints.0.clone(), global, plan));
         }
         Ok(bench_targets)
     }
@@ -196,7 +168,7 @@ impl LoadArgs {
         BenchPlan {
             op: self.op,
             scan_rows: self.scan_rows,
-            connections: self.connections.unwrap_or_else(|| Matrix::connections(self.clients)),
+            connections: self.connections.unwrap_or_else(|| default_connections(self.clients)),
             load_mode: self.rate.map_or(LoadMode::ClosedLoop, LoadMode::OpenLoop),
             ..self.workload.plan(self.clients)
         }
@@ -249,14 +221,12 @@ pub async fn run(global: &GlobalArgs, args: LoadArgs) -> Result<()> {
 /// Returns the JSON output: the report of a single run, or else the median results, the ratios and all runs.
 /// Both forms include the disk and the host.
 fn as_json(row: &ComparisonRow, disk: &FsyncLatency, host: &HostInfo) -> Value {
-    let environment = json!({ "disk": disk, "host": host });
     let mut value = match (&row.results[..], row.runs.len()) {
         ([only], 1) => json!(only),
         _ => json!({ "results": row.results, "ratios": row.ratios, "runs": row.runs }),
     };
-    if let (Some(value), Some(environment)) = (value.as_object_mut(), environment.as_object()) {
-        value.extend(environment.clone());
-    }
+    value["disk"] = json!(disk);
+    value["host"] = json!(host);
     value
 }
 

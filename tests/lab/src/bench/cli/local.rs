@@ -123,8 +123,6 @@ fn find_nodes(global: &GlobalArgs, dir: &ClusterDir, plan: &BenchPlan) -> Result
         }
         nodes.push((process, dir.node_dir(node)));
     }
-    let target = BenchTarget::new(Target::Flotilla, endpoints, Processes::default(), rand::random(), plan)
-        .with_credentials(global.credentials.clone())
-        .with_timeout(global.timeout);
+    let target = BenchTarget::new(Target::Flotilla, endpoints, global, plan);
     Ok(LocalCluster { groups: dir.record.groups, shards: dir.record.shards, nodes, target })
 }

@@ -8,8 +8,8 @@ use super::load::{TargetArgs, WorkloadArgs};
 use super::results::ResultsArgs;
 use super::status_line::StatusLine;
 use super::{show, to_exit_error};
-use crate::bench::compare::{BenchTarget, ComparisonRow};
-use crate::bench::matrix::Matrix;
+use crate::bench::compare::{BenchTarget, compare_targets};
+use crate::bench::matrix;
 use crate::bench::op::Op;
 use crate::bench::plan::BenchPlan;
 use crate::bench::results::Measurements;
@@ -38,30 +38,32 @@ pub struct MatrixArgs {
 /// Runs `flotilla-lab bench matrix`.
 pub async fn run(global: &GlobalArgs, args: MatrixArgs) -> Result<()> {
     let plan = args.workload.plan(1);
-    let matrix = Matrix::new(&args.ops, &args.clients, &args.scan_rows);
+    let cells = matrix::cells(&plan, &args.ops, &args.clients, &args.scan_rows);
     let mut bench_targets = args.targets.bench_targets(global, &plan)?;
-    validate(&matrix, &bench_targets, &plan)?;
+    validate(&cells, &bench_targets)?;
     let measuring = Box::pin(async {
         let line = StatusLine::new();
         let on_progress = |live: &_| line.show("matrix", live);
-        let mut on_row = |row: &ComparisonRow| {
-            let printed = if global.json { Ok(()) } else { show::row(row) };
+        let mut rows = Vec::new();
+        for cell in &cells {
+            let row = compare_targets(&mut bench_targets, cell, args.workload.rounds(), &on_progress).await?;
+            let printed = if global.json { Ok(()) } else { show::row(&row) };
             // Continue if stdout is closed, so that the results are still saved.
             printed.unwrap_or_else(|error| line.println(error));
-        };
-        let rows = matrix.run(&mut bench_targets, &plan, args.workload.rounds(), &on_progress, &mut on_row);
-        rows.await.map(Measurements::Matrix)
+            rows.push(row);
+        }
+        Ok(Measurements::Matrix(rows))
     });
     args.output.record(global, &plan, &args.targets.disk, measuring).await
 }
 
 /// Validates every cell up front, because a full matrix can run for hours.
-fn validate(matrix: &Matrix, bench_targets: &[BenchTarget], plan: &BenchPlan) -> Result<()> {
-    for cell in &matrix.cells {
+fn validate(cells: &[BenchPlan], bench_targets: &[BenchTarget]) -> Result<()> {
+    for cell in cells {
         let targets = bench_targets.iter().map(BenchTarget::target);
         let supported: Vec<_> =
             targets.filter(|target| target.unsupported_reason(cell.op).is_none()).collect();
-        supported.iter().try_for_each(|target| cell.plan(plan).validate(*target).map_err(to_exit_error))?;
+        supported.iter().try_for_each(|target| cell.validate(*target).map_err(to_exit_error))?;
         if supported.is_empty() {
             return Err(exit::usage_error(format!(
                 "none of the targets supports {}: remove it from --ops",

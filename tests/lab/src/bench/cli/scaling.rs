@@ -14,7 +14,6 @@ use super::status_line::StatusLine;
 use super::to_exit_error;
 use crate::bench::balancing::measure_balancing;
 use crate::bench::compare::BenchTarget;
-use crate::bench::processes::Processes;
 use crate::bench::results::Measurements;
 use crate::bench::scaling::{ScaledCluster, measure_scaling, scale_plan};
 use crate::bench::target::Target;
@@ -74,10 +73,7 @@ pub async fn run(
         let nodes = addresses.len();
         let plan = scale_plan(&per_node, system, nodes);
         plan.validate(system).map_err(to_exit_error)?;
-        let target = BenchTarget::new(system, addresses, Processes::default(), rand::random(), &plan)
-            .with_credentials(global.credentials.clone())
-            .with_timeout(global.timeout)
-            .with_spread_connections();
+        let target = BenchTarget::new(system, addresses, global, &plan).with_spread_connections();
         clusters.push(ScaledCluster { nodes, plan, target });
     }
     let rounds = args.workload.rounds();
@@ -92,15 +88,12 @@ pub async fn run(
 
 /// Runs `flotilla-lab bench balancing`.
 pub async fn run_balancing(global: &GlobalArgs, BalancingArgs { even, load }: BalancingArgs) -> Result<()> {
-    let GlobalArgs { endpoints: Endpoints(addresses), credentials, timeout, .. } = global;
+    let GlobalArgs { endpoints: Endpoints(addresses), credentials, .. } = global;
     let client = Box::pin(connect(addresses, credentials)).await.map_err(to_exit_error)?;
     let nodes = client.registry().nodes.len();
     let plan = scale_plan(&load.workload.plan(load.clients), Target::Flotilla, nodes);
     plan.validate(Target::Flotilla).map_err(to_exit_error)?;
-    let target =
-        BenchTarget::new(Target::Flotilla, addresses.clone(), Processes::default(), rand::random(), &plan)
-            .with_credentials(credentials.clone())
-            .with_timeout(*timeout);
+    let target = BenchTarget::new(Target::Flotilla, addresses.clone(), global, &plan);
     let measuring = Box::pin(async {
         let line = StatusLine::new();
         let on_progress = |live: &_| line.show("balancing", live);

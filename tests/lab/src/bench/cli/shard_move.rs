@@ -26,16 +26,9 @@ pub struct MoveArgs {
     /// Writes per second to the moving shard
     #[arg(long, value_name = "OPS/S", default_value_t = 2000.0)]
     rate: f64,
-    /// Number of keys written in the moving shard; more keys make the delta phase longer [default: the number
-    /// of prefilled rows, at least 1000]
-    #[arg(long, value_name = "N")]
-    keys: Option<u32>,
     /// Total writes per second to all other shards
     #[arg(long, value_name = "OPS/S", default_value_t = 2000.0)]
     other_rate: f64,
-    /// Size of each written value
-    #[arg(long, value_name = "SIZE", default_value = "256B", value_parser = units::parse_size::<usize>)]
-    value_size: usize,
     /// Time to keep measuring after each move has settled (finished in both groups). A baseline without a
     /// move follows, as long as the move plus this time. Also the wait after prefilling and the writers'
     /// warm-up
@@ -54,9 +47,7 @@ pub async fn run(global: &GlobalArgs, args: MoveArgs) -> Result<()> {
         moves: args.moves,
         shard_bytes: args.shard_bytes,
         rate: args.rate,
-        keys: args.keys,
         other_rate: args.other_rate,
-        value_bytes: args.value_size,
         cooldown: args.baseline,
         prefilled: args.prefilled,
         run_id: rand::random(),

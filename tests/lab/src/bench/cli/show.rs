@@ -66,7 +66,7 @@ fn print_notes(report: &BenchReport) -> Result<()> {
         ))?;
     }
     if report.checks == 0 {
-        output::line(format_args!("{target}: no consistency checks ran (see --verify-keys)"))?;
+        output::line(format_args!("{target}: no consistency checks ran"))?;
     }
     let memory = report.server_resident_bytes.map(|bytes| format!(", server memory {}", format_bytes(bytes)));
     let written = report

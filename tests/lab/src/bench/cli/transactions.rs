@@ -9,7 +9,6 @@ use super::load::{TargetArgs, WorkloadArgs};
 use super::results::ResultsArgs;
 use super::status_line::StatusLine;
 use crate::bench::compare::BenchTarget;
-use crate::bench::processes::Processes;
 use crate::bench::results::Measurements;
 use crate::bench::target::Target;
 use crate::bench::transactions::measure_transactions;
@@ -42,10 +41,7 @@ pub async fn run(global: &GlobalArgs, args: TransactionsArgs) -> Result<()> {
     if targets.first().map(BenchTarget::target) != Some(Target::Flotilla) {
         return Err(exit::usage_error("--target must begin with flotilla"));
     }
-    let mut watched =
-        BenchTarget::new(Target::Flotilla, args.watched_cluster.0, Processes::new([]), rand::random(), &plan)
-            .with_credentials(global.credentials.clone())
-            .with_timeout(global.timeout);
+    let mut watched = BenchTarget::new(Target::Flotilla, args.watched_cluster.0, global, &plan);
     let measuring = Box::pin(async {
         let line = StatusLine::new();
         let rounds = args.workload.rounds();

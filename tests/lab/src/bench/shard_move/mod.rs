@@ -34,16 +34,14 @@ use tokio::time::{Instant, timeout};
 pub use report::MoveReport;
 
 use crate::bench::error::BenchError;
-use crate::bench::fill::{FillSpec, fill, read_back};
+use crate::bench::fill::{FILL_VALUE_BYTES, fill, read_back};
 use crate::bench::target::Target;
 use prober::{Prober, Window};
 use report::MoveStats;
 
 /// The hashtag that places a key in the moving shard.
 const TAG: &str = "{bench-move}";
-/// The size of the prefilled values.
-const FILL_VALUE_BYTES: usize = 8 * 1024;
-/// The number of keys written in the other shards, and the default minimum for the moving shard.
+/// The number of keys written in the other shards, and the minimum for the moving shard.
 const KEYS_MIN: u32 = 1000;
 /// The maximum number of keys written in the moving shard.
 const KEYS_MAX: u32 = 10_000_000;
@@ -68,13 +66,8 @@ pub struct MovePlan {
     pub shard_bytes: u64,
     /// The writes per second to the moving shard.
     pub rate: f64,
-    /// The number of keys in the moving shard that receive writes. `None` means as many as it has prefilled
-    /// rows, but at least 1000.
-    pub keys: Option<u32>,
     /// The total writes per second to the other shards.
     pub other_rate: f64,
-    /// The value size of these writes.
-    pub value_bytes: usize,
     /// The time after a move has settled that still belongs to its window, to cover the compactions that it
     /// causes. This is also the wait after prefilling and the writers' warm-up.
     pub cooldown: Duration,
@@ -99,11 +92,6 @@ impl MovePlan {
                 (0.0..=200_000.0).contains(&self.other_rate) && self.other_rate > 0.0,
                 "--other-rate must be above 0 and at most 200000",
             ),
-            (
-                self.keys.is_none_or(|keys| (1..=KEYS_MAX).contains(&keys)),
-                "--keys must be from 1 to 10000000",
-            ),
-            ((16..=1 << 20).contains(&self.value_bytes), "--value-size must be from 16 to 1048576"),
             (!self.cooldown.is_zero(), "--baseline must be above 0, to cover the cleanup after a move"),
         ];
         match checks.iter().find(|(is_valid, _)| !is_valid) {
@@ -112,17 +100,11 @@ impl MovePlan {
         }
     }
 
-    /// Returns the shard's initial data. It is incompressible, so that compression does not inflate the
-    /// speed.
-    fn fill_spec(&self) -> FillSpec {
-        FillSpec { bytes: self.shard_bytes, value_bytes: FILL_VALUE_BYTES }
-    }
-
     /// Returns the number of keys in the moving shard that receive writes. With few keys the change log stays
     /// small at any write rate, which makes the delta phase unrealistically easy.
     fn moving_keys(&self) -> u32 {
         let rows = u32::try_from(self.shard_bytes / FILL_VALUE_BYTES as u64).unwrap_or(KEYS_MAX);
-        self.keys.unwrap_or(rows.clamp(KEYS_MIN, KEYS_MAX))
+        rows.clamp(KEYS_MIN, KEYS_MAX)
     }
 }
 
@@ -160,7 +142,7 @@ pub async fn measure_moves(plan: &MovePlan, log: &dyn Fn(&str)) -> Result<MoveRe
     let others = others.finish().await;
     // The moves have pinned the shard. If the release fails, `flotilla ctl query` lists the pin.
     drop(client.admin().release_shard(shard).await);
-    moving.checks += read_back(client, TAG, plan.fill_spec()).await?;
+    moving.checks += read_back(client, TAG, plan.shard_bytes).await?;
     Ok(MoveReport::new(plan, &move_stats, [moving, others]))
 }
 
@@ -178,7 +160,7 @@ impl ShardMover {
         let shard = shard_of_key(TAG.as_bytes(), client.registry().shards);
         let groups = pick_two_groups(&client)?;
         if !plan.prefilled {
-            fill(&client, TAG, plan.fill_spec(), log).await?;
+            fill(&client, TAG, plan.shard_bytes, log).await?;
         }
         Ok(Self { client, shard, groups })
     }

@@ -18,6 +18,8 @@ use crate::bench::stats::{LatencyRecorder, histogram};
 use crate::bench::value::{ValueCodec, WriteTag};
 use crate::bench::verify::{Access, Findings, Verifier, WriteOutcome};
 
+/// The size of each written value.
+const VALUE_BYTES: usize = 256;
 /// The bounds on the number of writers. Within them, there are enough writers to sustain the rate if each
 /// write takes `EXPECTED_WRITE_SECONDS`.
 const WRITER_COUNT_RANGE: std::ops::RangeInclusive<u32> = 128..=1024;
@@ -102,7 +104,7 @@ impl Prober {
             client: client.clone(),
             keys: KeySpace::new(&format!("{prefix}probe-"), keys, Distribution::Uniform),
             excluded_shard,
-            values: ValueCodec::new(plan.run_id, plan.value_bytes),
+            values: ValueCodec::new(plan.run_id, VALUE_BYTES),
             verifier: Verifier::new(keys, keys.min(WATCHED_KEYS_MAX)),
             pacer: Pacer::new(LoadMode::OpenLoop(rate), epoch, epoch + SCHEDULE_MAX),
             epoch,
