@@ -12,9 +12,7 @@
 //! ```no_run
 //! # use flotilla_e2e::{cluster::Cluster, load::Appenders};
 //! # async fn example() {
-//! let cluster = Cluster::builder().start().await;
-//! let client = cluster.client().await;
-//! cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+//! let (cluster, client) = Cluster::builder().start_with_groups(&[(1, &[1, 2, 3])]).await;
 //! let appenders = Appenders::start(&cluster, 4).await;
 //!
 //! let leader = cluster.wait_leader(1).await;

@@ -16,6 +16,7 @@ use crate::cluster::binary::CommandOutput;
 use crate::cluster::limiter::Weight;
 use crate::cluster::{Cluster, ClusterBuilder, GroupSpecs};
 use crate::migration_store::MigrationStore;
+use crate::proxy::{LinkFaults, Proxy};
 
 /// The time limit of every wait.
 pub const TIMEOUT: Duration = Duration::from_secs(90);
@@ -98,6 +99,13 @@ impl TestStore {
     /// Returns the S3 server's `host:port`.
     pub fn address(&self) -> String {
         self.address.clone()
+    }
+
+    /// Starts a proxy in front of the store, and points the default credentials file at it.
+    pub async fn start_proxy(&self) -> Proxy {
+        let proxy = Proxy::start(self.address(), LinkFaults::default()).await;
+        self.write_credentials(CREDENTIALS, SECRET_KEY, &proxy.address());
+        proxy
     }
 
     /// Atomically writes the credentials file `name`, with this secret and endpoint address. Returns
@@ -208,9 +216,7 @@ impl MigrationFixture {
 
     /// Like [`Self::empty`], with a custom cluster.
     pub async fn with_cluster(store: TestStore, cluster: ClusterBuilder, groups: GroupSpecs<'_>) -> Self {
-        let cluster = store.share_with(cluster).weight(Weight::Medium).start().await;
-        let client = cluster.client().await;
-        cluster.join(&client, groups).await;
+        let (cluster, _) = store.share_with(cluster).weight(Weight::Medium).start_with_groups(groups).await;
         Self { store, cluster }
     }
 
@@ -267,6 +273,11 @@ impl MigrationFixture {
         }
     }
 
+    /// Waits until the latest job is in `state`, and returns its status.
+    pub async fn wait_state(&self, state: &str) -> Value {
+        self.wait_status(state, |status| status["state"] == state).await
+    }
+
     /// Retries a put until it is no longer refused because of the freeze.
     pub async fn wait_writable(&self) {
         let started = Instant::now();
@@ -287,6 +298,13 @@ impl MigrationFixture {
             is_terminal(status) && status["cleanup_pending"] == Value::Array(Vec::new())
         })
         .await
+    }
+
+    /// Like [`Self::wait_finished`], and asserts that the job failed with the error `code`.
+    pub async fn wait_failed(&self, code: &str) -> Value {
+        let status = self.wait_finished().await;
+        assert!(status["state"] == "error" && status["error"]["code"] == code, "expected {code}: {status}");
+        status
     }
 
     /// Asserts that `flotilla backup verify --deep` accepts the dump.
@@ -348,11 +366,6 @@ impl MigrationFixture {
             (key.to_owned(), value.to_owned())
         };
         output.stdout.lines().filter(|line| !line.starts_with("# ")).map(pair).collect()
-    }
-
-    /// Returns the logs of all nodes, concatenated.
-    pub fn logs(&self) -> String {
-        self.cluster.nodes().iter().map(|node| self.cluster.node(*node).log_text()).collect()
     }
 }
 

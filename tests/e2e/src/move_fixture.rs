@@ -65,9 +65,8 @@ impl MoveFixture {
 
     /// Like [`Self::prepare`], with a customized [`Self::builder`].
     pub async fn prepare_with(builder: ClusterBuilder) -> Self {
-        let cluster = builder.start().await;
-        let client = cluster.client().await;
-        cluster.join(&client, &[(SOURCE, SOURCE_NODES), (TARGET, TARGET_NODES)]).await;
+        let (cluster, client) =
+            builder.start_with_groups(&[(SOURCE, SOURCE_NODES), (TARGET, TARGET_NODES)]).await;
         let shard = shards_of(&cluster.config(&client).await, SOURCE)[0];
         let tag = hashtag_for_shard(shard, SHARDS);
         let rows = Self::make_rows(&tag, ROWS, "first");

@@ -66,7 +66,12 @@ pub async fn scan_all(client: &Client, prefix: &str) -> Rows {
 
 /// Asserts that a scan of `prefix` returns exactly the `expected` rows.
 pub async fn assert_scan(client: &Client, prefix: &str, expected: &Rows) {
-    let found = scan_all(client, prefix).await;
+    assert_rows(&scan_all(client, prefix).await, expected);
+}
+
+/// Asserts that `found` equals `expected`. A failure names the first differences instead of all rows.
+#[track_caller]
+pub fn assert_rows(found: &Rows, expected: &Rows) {
     let missing = expected.iter().find(|(key, value)| found.get(*key) != Some(value));
     let unexpected = found.keys().find(|key| !expected.contains_key(*key));
     let shown = |key: &Vec<u8>| String::from_utf8_lossy(key).into_owned();

@@ -31,11 +31,6 @@ impl ServerProcess {
         Self { node, log_path, child: Mutex::new(None) }
     }
 
-    /// Returns the path of the file that receives the node's stdout and stderr.
-    pub fn log_path(&self) -> PathBuf {
-        self.log_path.clone()
-    }
-
     /// Runs `command` with `env_vars` and without the [`env_vars_to_remove`], and returns its pid.
     ///
     /// # Errors
@@ -43,7 +38,7 @@ impl ServerProcess {
     pub fn start(&self, mut command: Command, env_vars: &[(OsString, OsString)]) -> Result<u32> {
         let node = self.node;
         ensure!(self.pid().is_none(), "node {node} is already running");
-        let log = File::options().create(true).append(true).open(self.log_path())?;
+        let log = File::options().create(true).append(true).open(&self.log_path)?;
         for name in env_vars_to_remove() {
             command.env_remove(name);
         }
@@ -126,7 +121,7 @@ impl ServerProcess {
 
     /// Returns the node's whole log, across restarts.
     pub fn log_text(&self) -> String {
-        String::from_utf8_lossy(&fs::read(self.log_path()).unwrap_or_default()).into_owned()
+        String::from_utf8_lossy(&fs::read(&self.log_path).unwrap_or_default()).into_owned()
     }
 
     /// Returns the last lines of the log.

@@ -42,6 +42,13 @@ impl Cluster {
         result.unwrap_or_else(|error| panic!("leave {gids:?}: {error}")).config
     }
 
+    /// Moves a shard and waits until the move has finished. Returns the resulting config number.
+    pub async fn move_shard(&self, client: &Client, shard: u32, gid: u64) -> u64 {
+        let num = self.move_no_wait(client, shard, gid).await;
+        self.wait_settled(client).await;
+        num
+    }
+
     /// Requests a shard move without waiting for it. Returns the resulting config number.
     pub async fn move_no_wait(&self, client: &Client, shard: u32, gid: u64) -> u64 {
         let result = client.admin().move_shard(ShardId(shard), GroupId(gid)).await;

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 
+use flotilla_client::Client;
 use flotilla_env::Credentials;
 use flotilla_test_support::node::NodeSpec;
 use rand::Rng;
@@ -12,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::limiter::{self, Weight};
 use super::process::NodeProcess;
-use super::{Cluster, ports};
+use super::{Cluster, GroupSpecs, ports};
 use crate::proxy::{LinkFaults, Proxy};
 
 /// How many times to try starting a cluster. Another process can take a port between its allocation and the
@@ -189,6 +190,14 @@ impl ClusterBuilder {
             Box::pin(admin.configure(name, &value)).await.expect(name);
         }
         cluster
+    }
+
+    /// Like [`Self::start`], and then [joins](Cluster::join) `groups`. Also returns the client that did so.
+    pub async fn start_with_groups(self, groups: GroupSpecs<'_>) -> (Cluster, Client) {
+        let cluster = Box::pin(self.start()).await;
+        let client = Box::pin(cluster.client()).await;
+        Box::pin(cluster.join(&client, groups)).await;
+        (cluster, client)
     }
 
     /// Acquires a [`limiter`] permit, starts the nodes, and waits until they listen.

@@ -62,7 +62,8 @@ impl Cluster {
         ShardCtrlerServiceClient::new(self.service(node)).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    fn service(&self, node: u64) -> GrpcService {
+    /// Returns a connection to the client port of `node`, which bypasses any proxy.
+    pub fn service(&self, node: u64) -> GrpcService {
         let address = &self.node(node).spec().listen;
         self.env().network.connect(address, ConnectionClass::Client).expect("the node's address is valid")
     }

@@ -72,6 +72,11 @@ impl Cluster {
         ClusterBuilder::default()
     }
 
+    /// Returns a builder for a cluster of one node.
+    pub fn single_node() -> ClusterBuilder {
+        Self::builder().nodes(1).controllers(1)
+    }
+
     /// Returns the process of `node`.
     pub fn node(&self, node: u64) -> &NodeProcess {
         self.nodes.get(&node).unwrap_or_else(|| panic!("this cluster has no node {node}"))
@@ -153,6 +158,11 @@ impl Cluster {
             .map(|(node, process)| (*node, process.spec().listen.clone(), view::status_timeout(process)))
             .collect();
         ClusterView::collect(&self.env, &targets).await
+    }
+
+    /// Returns the logs of all nodes, one after the other.
+    pub fn logs(&self) -> String {
+        self.nodes.values().map(NodeProcess::log_text).collect()
     }
 
     /// Kills these nodes with SIGKILL.

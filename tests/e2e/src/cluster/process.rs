@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use flotilla_test_support::node::NodeSpec;
 use flotilla_test_support::process::ServerProcess;
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use tokio::time::{Instant, sleep};
 
 use super::binary;
+use super::wait::wait_for_line;
 
 /// How long a graceful shutdown, or pausing a process, may take.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -40,11 +41,6 @@ impl NodeProcess {
     /// Returns the node's data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
-    }
-
-    /// Returns the file that receives the node's stdout and stderr, across restarts.
-    pub fn log_path(&self) -> PathBuf {
-        self.process.log_path()
     }
 
     /// Starts the process.
@@ -91,6 +87,13 @@ impl NodeProcess {
     /// Returns the process id, if the node is running or paused.
     pub fn pid(&self) -> Option<Pid> {
         Pid::from_raw(self.process.pid()?.try_into().ok()?)
+    }
+
+    /// Lowers the running process's limit of open files.
+    pub fn limit_open_files(&self, count: u64) {
+        let limit = Rlimit { current: Some(count), maximum: Some(count) };
+        let pid = self.pid().expect("the node is running");
+        prlimit(Some(pid), Resource::Nofile, limit).expect("a limit can be lowered");
     }
 
     /// Sends SIGKILL and waits until the process has exited.
@@ -142,6 +145,11 @@ impl NodeProcess {
     /// Returns the whole log, including earlier runs of the node.
     pub fn log_text(&self) -> String {
         self.process.log_text()
+    }
+
+    /// Waits until one line of the log contains all `parts`.
+    pub async fn wait_for_log(&self, parts: &[&str]) {
+        wait_for_line(|| self.log_text(), parts).await;
     }
 
     /// Returns the last lines of the log.

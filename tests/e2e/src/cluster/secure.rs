@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use flotilla_admin::users;
 use flotilla_client::Client;
 use flotilla_client::access::{Change, Grant};
-use flotilla_env::Credentials;
+use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_env::tls::Tls;
+use flotilla_env::{Credentials, Environment};
 
 use super::binary::{self, CommandOutput};
 use super::wait::WAIT_TIMEOUT;
@@ -86,6 +87,13 @@ impl Cluster {
     /// Returns the cluster's CA without a client certificate.
     pub fn anonymous_tls(&self) -> Tls {
         Tls::client(&self.certs_dir().join("ca.crt"), None).expect("the CA can be loaded")
+    }
+
+    /// Returns a connection to the client port of `node` that presents `token` and no certificate.
+    pub fn service_with_token(&self, node: u64, token: &str) -> GrpcService {
+        let token = token.parse().expect("a token");
+        let env = Environment::real().with_credentials(Some(&self.anonymous_tls()), Some(&token));
+        env.network.connect(&self.node(node).spec().listen, ConnectionClass::Client).expect("an address")
     }
 
     /// Runs `flotilla` with the cluster's CA and `credentials`, such as `["--token", token]`, not as root.

@@ -7,6 +7,7 @@ use flotilla_proto::ctrl_v1::{GroupState, Registry, ShardConfig};
 use flotilla_proto::kv_v1::ShardPhase;
 use serde_json::Value;
 
+use super::binary::CommandOutput;
 use super::eventually::{POLL_INTERVAL, eventually_with_interval};
 use super::{Cluster, ClusterView, eventually};
 
@@ -126,6 +127,56 @@ impl Cluster {
         })
         .await;
     }
+
+    /// Repeats `flotilla` with these arguments until it exits with 0.
+    pub async fn wait_for_success(&self, arguments: &[&str]) -> CommandOutput {
+        self.wait_for_output(arguments, "succeeds", |output| output.exit_code == 0).await
+    }
+
+    /// Repeats `flotilla` with these arguments until its standard output contains `text`.
+    pub async fn wait_for_stdout(&self, arguments: &[&str], text: &str) {
+        self.wait_for_output(arguments, &format!("prints {text:?}"), |output| output.stdout.contains(text))
+            .await;
+    }
+
+    /// Waits until `flotilla status` exits with `code` and prints `text`.
+    pub async fn wait_for_status(&self, code: i32, text: &str) {
+        let is_met = |output: &CommandOutput| output.exit_code == code && output.stdout.contains(text);
+        self.wait_for_output(&["status"], &format!("exits with {code} and prints {text:?}"), is_met).await;
+    }
+
+    async fn wait_for_output(
+        &self,
+        arguments: &[&str],
+        description: &str,
+        is_met: impl Fn(&CommandOutput) -> bool,
+    ) -> CommandOutput {
+        eventually(&format!("flotilla {arguments:?} {description}"), WAIT_TIMEOUT, async || {
+            let output = self.flotilla(arguments).await;
+            if is_met(&output) { Ok(output) } else { Err(format!("{output:?}")) }
+        })
+        .await
+    }
+
+    /// Repeats an [HTTP request](Self::http) until the response has this status and contains `text`.
+    pub async fn wait_for_page(&self, node: u64, request_line: &str, status: u16, text: &str) {
+        let description = format!("{request_line} on node {node} says {status} {text}");
+        eventually(&description, WAIT_TIMEOUT, async || {
+            let page = self.http(node, request_line, "").await;
+            (page.0 == status && page.1.contains(text)).then_some(()).ok_or(format!("{page:?}"))
+        })
+        .await;
+    }
+}
+
+/// Waits until one line of `log` contains all `parts`.
+pub async fn wait_for_line(log: impl Fn() -> String, parts: &[&str]) {
+    eventually(&format!("a line has {parts:?}"), WAIT_TIMEOUT, async || {
+        let log = log();
+        let is_logged = log.lines().any(|line| parts.iter().all(|part| line.contains(part)));
+        is_logged.then_some(()).ok_or(log)
+    })
+    .await;
 }
 
 /// Checks that every `Live` group has settled `config` and serves exactly its shards.
@@ -166,9 +217,5 @@ pub async fn wait_for_problem(cluster: &Cluster, kind: &str, text: &str) -> Valu
 
 /// Waits until `flotilla status` exits with 0, and returns its output.
 pub async fn wait_until_healthy(cluster: &Cluster) -> String {
-    eventually("the cluster is healthy", WAIT_TIMEOUT, async || {
-        let status = cluster.flotilla(&["status"]).await;
-        if status.exit_code == 0 { Ok(status.stdout) } else { Err(status.stdout) }
-    })
-    .await
+    cluster.wait_for_success(&["status"]).await.stdout
 }

@@ -131,6 +131,11 @@ impl RawConnection {
         self.write(&bytes).await
     }
 
+    /// Sends a complete request whose body is `message`, correctly framed. Returns false if the write fails.
+    pub async fn call(&mut self, stream: u32, headers: &[u8], message: &[u8]) -> bool {
+        self.send_request(stream, headers, &valid_grpc_message(message), AfterBody::EndStream).await
+    }
+
     /// Like [`RawConnection::drain`], for when a response is expected: first waits up to 10 s for the first
     /// byte, since the node may be busy. Returns the number of bytes received.
     pub async fn read_response(&mut self, idle_timeout: Duration) -> usize {

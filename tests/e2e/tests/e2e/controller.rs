@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use flotilla_client::{Client, ClientError};
 use flotilla_e2e::cluster::{AdminRequest, Cluster, eventually, new_groups, shards_of};
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::ctrl_v1::{Code, GroupState, Join, Leave, Move, NewGroup, ShardConfig};
 use flotilla_types::GroupId;
 use tokio::time::sleep;
@@ -62,9 +61,7 @@ async fn config_history(client: &Client, latest: u64) -> Vec<ShardConfig> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn moved_shard_stays_until_it_is_released() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1])]).await;
+    let (cluster, client) = Cluster::single_node().shards(2).start_with_groups(&[(1, &[1])]).await;
     let pinned = cluster.flotilla(&["ctl", "move", "1", "1"]).await;
     pinned.expect(0, &["shard 1 is pinned to group 1", "flotilla ctl move 1 --release"]);
     cluster.flotilla(&["ctl", "query"]).await.expect(0, &["pinned shards: 1"]);
@@ -126,9 +123,7 @@ async fn join_and_leave_rebalance_and_survive_restarts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_admin_requests_are_refused_and_change_nothing() {
-    let cluster = Cluster::builder().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let (cluster, client) = Cluster::builder().start_with_groups(&[(1, &[1, 2, 3])]).await;
     let before = cluster.config(&client).await;
 
     for (name, request, code, expected_text) in invalid_requests() {
@@ -210,9 +205,7 @@ fn invalid_requests() -> Vec<(&'static str, AdminRequest, Code, &'static [&'stat
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queries_and_idle_time_append_no_log_entries() {
-    let cluster = Cluster::builder().stable_leaders().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let (cluster, client) = Cluster::builder().stable_leaders().start_with_groups(&[(1, &[1, 2, 3])]).await;
     let leader = cluster.wait_leader(0).await;
     // Groups still send reports for a moment after they have settled (finished their shard moves).
     eventually("group 1 has reported", Duration::from_secs(60), async || {
@@ -251,17 +244,13 @@ async fn wait_log_stable(cluster: &Cluster, leader: u64) -> (u64, u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_serves_grpc_health_and_reflection() {
-    let cluster = Cluster::builder().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, ALL_NODES)]).await;
-    let service = || {
-        let address = &cluster.endpoints()[0];
-        cluster.env().network.connect(address, ConnectionClass::Client).expect("an address")
-    };
+    let (cluster, _) = Cluster::builder().start_with_groups(&[(1, ALL_NODES)]).await;
     let health = || async {
         let request = HealthCheckRequest { service: "flotilla.kv.v1.ShardKvService".to_owned() };
-        let response =
-            HealthClient::new(service()).check(request).await.map_err(|status| status.to_string())?;
+        let response = HealthClient::new(cluster.service(1))
+            .check(request)
+            .await
+            .map_err(|status| status.to_string())?;
         let serving = response.get_ref().status == i32::from(ServingStatus::Serving);
         if serving { Ok(()) } else { Err(format!("{response:?}")) }
     };
@@ -271,7 +260,7 @@ async fn node_serves_grpc_health_and_reflection() {
         host: String::new(),
         message_request: Some(MessageRequest::ListServices(String::new())),
     };
-    let response = ServerReflectionClient::new(service())
+    let response = ServerReflectionClient::new(cluster.service(1))
         .server_reflection_info(futures::stream::iter([request]))
         .await
         .expect("the reflection call succeeds")

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use flotilla_client::{Client, Code, ErrorKind, ScanRange, WatchOptions};
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
-use flotilla_e2e::cluster::{Cluster, ClusterBuilder, eventually};
+use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_e2e::raw_requests;
 use flotilla_test_support::small_disk::SmallDisk;
 use rand::RngCore;
@@ -38,10 +38,6 @@ async fn delete(client: &Client, prefix: &str, mebibytes: u64) {
     for key in keys(prefix, mebibytes) {
         assert!(client.delete(key).await.expect("a delete").is_some());
     }
-}
-
-fn single_node() -> ClusterBuilder {
-    Cluster::builder().nodes(1).controllers(1)
 }
 
 /// Returns the size and the path of every file under `dir`.
@@ -88,7 +84,7 @@ mod full {
 
     #[tokio::test]
     async fn deleted_and_expired_keys_give_their_space_back_on_an_idle_node() {
-        let cluster = single_node().setting("snapshot_log_bytes", 4 * MIB).start().await;
+        let cluster = Cluster::single_node().setting("snapshot_log_bytes", 4 * MIB).start().await;
         let client = cluster.client().await;
         let data_dir = cluster.node(1).data_dir();
         cluster.join(&client, &[(1, &[1])]).await;
@@ -142,21 +138,14 @@ mod full {
                 is_done.then_some(()).ok_or_else(String::new)
             })
             .await;
-        let status_shows = async |text: &str| {
-            eventually(text, WAIT_TIMEOUT, async || {
-                let status = cluster.flotilla(&["status"]).await.stdout;
-                if status.contains(text) { Ok(()) } else { Err(status) }
-            })
-            .await;
-        };
 
         corrupt_sst(&cluster, 3);
-        status_shows("group 1 on node 3 has stopped").await;
-        status_shows("the scrub found corrupt data").await;
+        cluster.wait_for_stdout(&["status"], "group 1 on node 3 has stopped").await;
+        cluster.wait_for_stdout(&["status"], "the scrub found corrupt data").await;
         cluster.flotilla(&["ctl", "remove-replica", "1", "3", "--force", "--wait"]).await.expect(0, &[]);
 
         corrupt_sst(&cluster, 2);
-        status_shows("not healthy: the scrub of node 2 found that replica g1-").await;
+        cluster.wait_for_stdout(&["status"], "not healthy: the scrub of node 2 found that replica g1-").await;
         client.put("new", "value").await.expect("two replicas are still a quorum");
     }
 }
@@ -184,8 +173,9 @@ mod root {
     #[tokio::test]
     async fn disk_is_filled_and_freed_twenty_times_without_a_restart() {
         // Writes stop when the node uses 72 MiB, and resume only below 36 MiB. An empty one uses about 20.
-        let builder =
-            single_node().setting("disk_reserve_bytes", 16 * MIB).setting("disk_free_bytes_min", 72 * MIB);
+        let builder = Cluster::single_node()
+            .setting("disk_reserve_bytes", 16 * MIB)
+            .setting("disk_free_bytes_min", 72 * MIB);
         let cluster = builder.start().await;
         let disk = move_to_small_disk(&cluster, 160 * MIB).await;
         let client = cluster.client_with_timeout(WAIT_TIMEOUT).await;
@@ -250,8 +240,9 @@ mod root {
     #[tokio::test]
     async fn full_disk_allows_ttls_for_all_keys_and_only_delays_an_import() {
         // The new TTLs rewrite twice as much as the node may grow by, so they need compactions.
-        let builder =
-            single_node().setting("disk_reserve_bytes", 32 * MIB).setting("disk_free_bytes_min", 32 * MIB);
+        let builder = Cluster::single_node()
+            .setting("disk_reserve_bytes", 32 * MIB)
+            .setting("disk_free_bytes_min", 32 * MIB);
         let cluster = builder.start().await;
         let disk = move_to_small_disk(&cluster, 160 * MIB).await;
         let client = cluster.client_with_timeout(WAIT_TIMEOUT).await;
@@ -305,8 +296,9 @@ mod root {
 
     #[tokio::test]
     async fn node_restarts_on_a_full_disk_and_resumes_after_deletes() {
-        let builder =
-            single_node().setting("disk_reserve_bytes", 32 * MIB).setting("disk_free_bytes_min", 16 * MIB);
+        let builder = Cluster::single_node()
+            .setting("disk_reserve_bytes", 32 * MIB)
+            .setting("disk_free_bytes_min", 16 * MIB);
         let cluster = builder.start().await;
         let disk = move_to_small_disk(&cluster, 320 * MIB).await;
         let data_dir = cluster.node(1).data_dir();

@@ -5,8 +5,7 @@ use flotilla_e2e::datasets::Rows;
 use flotilla_e2e::rows::scan_all;
 
 async fn one_node(builder: ClusterBuilder) -> Cluster {
-    let cluster = builder.nodes(1).controllers(1).shards(4).start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+    let (cluster, _) = builder.nodes(1).controllers(1).shards(4).start_with_groups(&[(1, &[1])]).await;
     cluster
 }
 

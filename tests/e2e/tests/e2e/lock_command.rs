@@ -41,9 +41,7 @@ async fn finish(child: Child) -> Option<i32> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn command_runs_only_while_it_holds_the_lock() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1])]).await;
+    let (cluster, client) = Cluster::single_node().shards(1).start_with_groups(&[(1, &[1])]).await;
     let held = "job --ttl 1h -- sh -c";
     assert_eq!(finish(spawn(&cluster, held, "sleep 300 & exit 42")).await, Some(42));
     assert_eq!(finish(spawn(&cluster, "job --ttl 1h --", "/no/such/program")).await, Some(127));

@@ -5,11 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
+use flotilla_e2e::cluster::wait::{WAIT_TIMEOUT, wait_for_line};
 use flotilla_e2e::cluster::{Cluster, NodeProcess, binary, eventually, ports, secure, shards_of};
 use flotilla_e2e::rows::{make_rows, put_all};
-use flotilla_env::Environment;
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::ctrl_v1::access::{Grant, Permission, hash_token};
 use flotilla_proto::monitor_v1::GetActivityRequest;
 use flotilla_proto::monitor_v1::monitor_service_client::MonitorServiceClient;
@@ -18,28 +16,12 @@ use serde_json::{Value, json};
 
 const ALL_NODES: &[u64] = &[1, 2, 3];
 
-fn all_logs(cluster: &Cluster) -> String {
-    cluster.nodes().into_iter().map(|node| cluster.node(node).log_text()).collect()
-}
-
-/// Waits until one line of `log` contains all `parts`.
-async fn wait_for_line(log: impl Fn() -> String, parts: &[&str]) {
-    eventually(&format!("a line has {parts:?}"), WAIT_TIMEOUT, async || {
-        let log = log();
-        let is_logged = log.lines().any(|line| parts.iter().all(|part| line.contains(part)));
-        is_logged.then_some(()).ok_or(log)
-    })
-    .await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn routine_operations_log_their_events_as_json_and_no_error() {
     let builder = Cluster::builder().shards(4).tiny_snapshots().env_vars(&[("FLOTILLA_LOG_JSON", "true")]);
-    let cluster = builder.start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2]), (2, ALL_NODES)]).await;
+    let (cluster, client) = builder.start_with_groups(&[(1, &[1, 2]), (2, ALL_NODES)]).await;
     let logged = async |event: &str, message: &str| {
-        wait_for_line(|| all_logs(&cluster), &[&format!("\"event\":\"{event}\""), message]).await;
+        wait_for_line(|| cluster.logs(), &[&format!("\"event\":\"{event}\""), message]).await;
     };
     logged("group_joined", "group 2 has joined the cluster on nodes 1").await;
     put_all(&client, &make_rows("row", 100, 100)).await;
@@ -76,7 +58,7 @@ async fn routine_operations_log_their_events_as_json_and_no_error() {
         cluster.wait_settled(&client).await;
     }
     cluster.stop(ALL_NODES).await;
-    let log = all_logs(&cluster);
+    let log = cluster.logs();
     let parse = |line| serde_json::from_str(line).unwrap_or_else(|_| panic!("not JSON: {line}"));
     let lines: Vec<Value> = log.lines().map(parse).collect();
     let errors: Vec<&Value> = lines.iter().filter(|line| line["level"] == "ERROR").collect();
@@ -113,15 +95,15 @@ async fn turn_on_trace_lines(cluster: &Cluster, admin: &str, user: &str) {
     log_level(admin, &["degub"]).await.expect(2, &["neither a level"]);
     log_level(admin, &["audit=off"]).await.expect(2, &["audit log cannot be changed"]);
     log_level(admin, &["debug", "--node", "9"]).await.expect(1, &["node 9 does not exist"]);
-    assert!(!all_logs(cluster).contains(" DEBUG "));
+    assert!(!cluster.logs().contains(" DEBUG "));
     let verbose = "trace,h2=debug,tonic=trace";
     log_level(admin, &[verbose, "--node", "1"]).await.expect(0, &[]);
     let nodes = log_level(admin, &[]).await.expect(0, &[]).json()["nodes"].take();
     assert_eq!([&nodes[0]["filter"], &nodes[1]["filter"]], [&json!(verbose), &json!("info")]);
-    wait_for_line(|| cluster.node(1).log_text(), &[" DEBUG "]).await;
+    cluster.node(1).wait_for_log(&[" DEBUG "]).await;
     assert!(!cluster.node(2).log_text().contains(" DEBUG "));
     let audit = ["admin action", "user=\"operator\"", "client=127.0.0.1:", "/SetLogFilter", verbose];
-    wait_for_line(|| cluster.node(1).log_text(), &audit).await;
+    cluster.node(1).wait_for_log(&audit).await;
 }
 
 mod full {
@@ -129,7 +111,7 @@ mod full {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn address_in_controllers_at_which_no_node_answers_is_logged_until_one_does() {
-        let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).start_uninitialised().await;
+        let cluster = Cluster::single_node().shards(1).start_uninitialised().await;
         cluster.stop(&[1]).await;
         let unused = format!("127.0.0.1:{}", ports::allocate());
         let mut spec = cluster.node(1).spec().clone();
@@ -137,7 +119,7 @@ mod full {
         let node = NodeProcess::new(spec.clone(), cluster.dir());
         node.start();
         let parts = ["WARN", "event=controller_unreachable", &unused, "refused", "correct --controllers"];
-        wait_for_line(|| node.log_text(), &parts).await;
+        node.wait_for_log(&parts).await;
 
         let listen = format!("127.0.0.1:{}", ports::allocate());
         spec.node = 2;
@@ -147,7 +129,7 @@ mod full {
         spec.peer_advertise = unused.clone();
         let second = NodeProcess::new(spec, cluster.dir());
         second.start();
-        wait_for_line(|| node.log_text(), &["event=controller_reachable", &unused]).await;
+        node.wait_for_log(&["event=controller_reachable", &unused]).await;
         assert_eq!(node.log_text().matches("event=controller_unreachable").count(), 1, "{}", node.log_tail());
     }
 
@@ -169,11 +151,7 @@ mod full {
         cluster.http_as(1, &cluster.anonymous_tls(), Some(&admin), "POST /api/cloud-migration", body).await;
 
         for (token, sees_events) in [(&admin, true), (&user, false)] {
-            let tls = cluster.anonymous_tls();
-            let token = token.parse().expect("a token");
-            let network = Environment::real().with_credentials(Some(&tls), Some(&token)).network;
-            let service =
-                network.connect(&cluster.endpoints()[0], ConnectionClass::Client).expect("an address");
+            let service = cluster.service_with_token(1, token);
             let response =
                 MonitorServiceClient::new(service).get_activity(GetActivityRequest { events_max: 99 }).await;
             let events = response.expect("any user may call it").into_inner().events;
@@ -229,7 +207,7 @@ mod root {
     #[tokio::test(flavor = "multi_thread")]
     async fn slow_fsync_and_the_request_that_it_delays_are_logged_without_the_key() {
         tools::require_root();
-        let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).start().await;
+        let cluster = Cluster::single_node().shards(1).start().await;
         let client = cluster.client().await;
         let node = cluster.node(1);
         cluster.join(&client, &[(1, &[1])]).await;

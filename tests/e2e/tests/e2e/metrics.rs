@@ -118,8 +118,7 @@ fn get(key: &'static str) -> Kind {
 
 /// Starts one node with one group.
 async fn start_single(shards: u32) -> Cluster {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(shards).http().start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+    let (cluster, _) = Cluster::single_node().shards(shards).http().start_with_groups(&[(1, &[1])]).await;
     Page::wait(&cluster, 1, &[("replica_shards_served{gid=1}", shards), ("node_ready", 1)]).await;
     cluster
 }
@@ -244,8 +243,7 @@ mod full {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn leader_that_loses_its_quorum_reports_no_leadership_no_served_shards_and_failed_requests() {
-        let cluster = Cluster::builder().shards(4).http().start().await;
-        cluster.join(&cluster.client().await, &[(1, &[1, 2, 3])]).await;
+        let (cluster, _) = Cluster::builder().shards(4).http().start_with_groups(&[(1, &[1, 2, 3])]).await;
         let leader = cluster.wait_leader(1).await;
         let healthy =
             [("replica_has_quorum{gid=1}", 1), ("replica_shards_served{gid=1}", 4), ("node_ready", 1)];

@@ -118,10 +118,8 @@ mod root {
     #[tokio::test(flavor = "multi_thread")]
     async fn node_with_stalled_disk_exits_and_names_the_cause() {
         tools::require_root();
-        let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).setting("disk_stall", "'8000ms'");
-        let cluster = cluster.start().await;
-        let client = cluster.client().await;
-        cluster.join(&client, &[(1, &[1])]).await;
+        let cluster = Cluster::single_node().shards(1).setting("disk_stall", "'8000ms'");
+        let (cluster, client) = cluster.start_with_groups(&[(1, &[1])]).await;
         let client = client.with_timeout(Duration::from_secs(1));
         let node = cluster.node(1);
         let mut strace = block(&cluster, 1, "fdatasync");

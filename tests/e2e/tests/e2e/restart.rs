@@ -89,9 +89,7 @@ async fn rolling_restart_transfers_leaders_and_loses_no_writes() {
 async fn graceful_shutdown_completes_in_flight_calls() {
     const CALLERS: u64 = 32;
     let _permit = limiter::acquire(Weight::Medium).await;
-    let cluster = Cluster::builder().shards(4).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, ALL_NODES)]).await;
+    let (cluster, client) = Cluster::builder().shards(4).start_with_groups(&[(1, ALL_NODES)]).await;
     let leader = cluster.wait_leader(1).await;
     let transfer = cluster.flotilla(&["ctl", "transfer-leader", "1", &leader.to_string()]).await;
     transfer.expect(0, &[]);
@@ -146,10 +144,8 @@ async fn graceful_shutdown_completes_in_flight_calls() {
 /// seven seconds here.
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_leader_is_replaced_before_election_timeout() {
-    let builder = Cluster::builder().shards(4).setting("election_min", "'3000ms'");
-    let cluster = builder.setting("election_max", "'4000ms'").start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, ALL_NODES)]).await;
+    let (cluster, client) =
+        Cluster::builder().shards(4).stable_leaders().start_with_groups(&[(1, ALL_NODES)]).await;
     client.put("key", "before").await.expect("a write");
     // The write needed only two replicas, but the election needs both survivors.
     let leader = cluster

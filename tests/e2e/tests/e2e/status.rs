@@ -49,9 +49,8 @@ async fn surviving_leader_does_not_make_shards_count_as_served() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stuck_replica_change_names_its_cause_and_a_command_that_ends_it() {
-    let cluster = Cluster::builder().nodes(2).controllers(1).shards(1).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1])]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(2).controllers(1).shards(1).start_with_groups(&[(1, &[1])]).await;
     // The controller accepts the change only until it notices that the node is down.
     eventually("a replica is being added on a dead node", WAIT_TIMEOUT, async || {
         wait_until_healthy(&cluster).await;

@@ -8,14 +8,11 @@ use flotilla_client::{Client, ClientOptions, Environment};
 use flotilla_e2e::cluster::binary::{self, CommandOutput, DownGuard};
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::secure::{cert, load_tls};
-use flotilla_e2e::cluster::wait::wait_for_problem;
+use flotilla_e2e::cluster::wait::{WAIT_TIMEOUT, wait_for_problem};
 use flotilla_e2e::cluster::{Cluster, NodeProcess, NodeSpec, eventually, ports};
 use flotilla_test_support::tools;
-use rustix::process::{Resource, Rlimit, prlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `script` in a shell that has sourced `client.env` in `dir`, and has the binaries on its `PATH`.
 async fn shell(dir: &Path, script: &str) -> CommandOutput {
@@ -108,11 +105,7 @@ mod full {
         cluster.flotilla(&["put", "k", "kept"]).await.expect(0, &[]);
         cluster.kill9(&[2]);
         let plan = cluster.dir().join("recovery.plan").display().to_string();
-        eventually("a plan", WAIT_TIMEOUT, async || {
-            let planned = cluster.flotilla(&["recover", "plan", "--plan", &plan, "--lost", "2"]).await;
-            (planned.exit_code == 0).then_some(()).ok_or(planned.stderr)
-        })
-        .await;
+        cluster.wait_for_success(&["recover", "plan", "--plan", &plan, "--lost", "2"]).await;
         cluster.flotilla(&["recover", "apply", "--plan", &plan, "--yes"]).await.expect(0, &[]);
         cluster.flotilla(&["get", "k"]).await.expect(0, &["kept"]);
     }
@@ -122,9 +115,7 @@ mod full {
         const OPEN_FILES: u64 = 400;
         let cluster = Cluster::builder().secure().nodes(1).controllers(1).shards(1).start().await;
         let node = cluster.node(1);
-        let limit = Rlimit { current: Some(OPEN_FILES), maximum: Some(OPEN_FILES) };
-        let pid = node.pid().expect("the node is running");
-        prlimit(Some(pid), Resource::Nofile, limit).expect("a limit can be lowered");
+        node.limit_open_files(OPEN_FILES);
         let mut stalled = Vec::new();
         for count in 1..=OPEN_FILES {
             let mut socket = TcpStream::connect(&node.spec().listen).await.unwrap();
@@ -164,11 +155,7 @@ mod full {
         cluster.flotilla(&["status"]).await.expect(1, &["expired"]);
 
         renew("1d").await;
-        eventually("the node catches up", WAIT_TIMEOUT, async || {
-            let checked = cluster.flotilla(&["check"]).await;
-            (checked.exit_code == 0).then_some(()).ok_or(checked.stderr)
-        })
-        .await;
+        cluster.wait_for_success(&["check"]).await;
         let problem = wait_for_problem(&cluster, "certificate_expiring", "expires in 23 h").await;
         assert_eq!(problem["nodes"], serde_json::json!([leader]));
     }

@@ -4,8 +4,7 @@ use flotilla_e2e::cluster::{Cluster, key_in_shard};
 use serde_json::{Value, json};
 
 async fn start() -> Cluster {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(4).start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1]), (2, &[1])]).await;
+    let (cluster, _) = Cluster::single_node().shards(4).start_with_groups(&[(1, &[1]), (2, &[1])]).await;
     cluster
 }
 

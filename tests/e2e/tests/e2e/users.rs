@@ -36,8 +36,7 @@ async fn change(cluster: &Cluster, command: &str) -> String {
 }
 
 async fn one_node(builder: ClusterBuilder) -> Cluster {
-    let cluster = builder.nodes(1).controllers(1).shards(1).start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+    let (cluster, _) = builder.nodes(1).controllers(1).shards(1).start_with_groups(&[(1, &[1])]).await;
     cluster
 }
 
@@ -105,7 +104,7 @@ async fn users_survive_a_restart_and_a_restore_which_admits_no_user() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_command_on_an_open_cluster_says_that_nothing_is_enforced() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).start().await;
+    let cluster = Cluster::single_node().shards(1).start().await;
     for (command, text) in [
         ("role add app --read app/ --admin", "read \"app/\", admin"),
         ("role grant app --write app/", "write \"app/\""),
@@ -149,11 +148,7 @@ async fn controller_that_is_rebuilt_from_another_node_keeps_users_and_revocation
 
     cluster.kill9(&[1]);
     let plan = cluster.dir().join("recovery.plan").display().to_string();
-    eventually("a plan that warns of lost revocations", Duration::from_secs(60), async || {
-        let planned = cluster.flotilla(&["recover", "plan", "--lost", "1", "--plan", &plan]).await;
-        planned.stdout.contains("even a revocation").then_some(()).ok_or(format!("{planned:?}"))
-    })
-    .await;
+    cluster.wait_for_stdout(&["recover", "plan", "--lost", "1", "--plan", &plan], "even a revocation").await;
     cluster.stop(&[2]).await;
     let dir = cluster.node(2).data_dir().display().to_string();
     cluster.flotilla(&["recover", "apply", "--yes", "--plan", &plan, "--dir", &dir]).await.expect(0, &[]);

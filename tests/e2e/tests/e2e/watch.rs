@@ -80,9 +80,8 @@ async fn wait_for_polls(cluster: &Cluster, node: u64, expected: f64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_reports_expiry_transactions_and_only_its_own_keys() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(SHARDS).http().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1]), (2, &[1])]).await;
+    let (cluster, client) =
+        Cluster::single_node().shards(SHARDS).http().start_with_groups(&[(1, &[1]), (2, &[1])]).await;
     let mut lease = watch(&client, ScanRange::Key("lease".into())).await;
     client.put("lease2", "other").await.unwrap();
     client.txn(Ops::new().put_with_ttl("lease", "me", Duration::from_millis(100))).await.unwrap();
@@ -156,7 +155,7 @@ fn update_cache(cache: &mut BTreeMap<Bytes, Bytes>, watch: &Watch, items: Vec<Wa
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_consumer_holds_nothing_back_and_hears_compacted_or_lists_again() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).http().start().await;
+    let cluster = Cluster::single_node().shards(1).http().start().await;
     let client = cluster.client().await;
     cluster.flotilla(&["ctl", "settings", "watch-keep-bytes=4000"]).await.expect(0, &[]);
     cluster.join(&client, &[(1, &[1])]).await;
@@ -249,7 +248,7 @@ async fn poll_ends_when_its_leader_stops_or_loses_its_quorum() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_needs_read_permission_on_its_whole_range_for_as_long_as_it_runs() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).secure().start().await;
+    let cluster = Cluster::single_node().shards(1).secure().start().await;
     let root = cluster.client().await;
     cluster.join(&root, &[(1, &[1])]).await;
     let token = secure::add_user(&root, "ada", vec![Grant::new(Permission::Read, "a/")]).await;

@@ -16,6 +16,7 @@ use flotilla_e2e::datasets::{
     Rows, debian_word_list, edge_case_rows, parse_tsv, synthetic_word_list, to_tsv, word_rows,
 };
 use flotilla_e2e::load::{Appenders, verify_appends};
+use flotilla_e2e::rows::assert_rows;
 
 const NODES: &[u64] = &[1, 2, 3];
 const SHARDS: u32 = 16;
@@ -60,21 +61,6 @@ async fn export(cluster: &Cluster) -> Rows {
         .unwrap_or_else(|reason| panic!("export: {reason}"));
     assert!(rows.is_sorted_by(|(a, _), (b, _)| a < b), "the exported keys must be strictly increasing");
     rows.into_iter().filter(|(key, _)| !key.starts_with(APPENDER_KEY_PREFIX)).collect()
-}
-
-#[track_caller]
-fn assert_equal(found: &Rows, expected: &Rows) {
-    let different = expected.iter().find(|(key, value)| found.get(*key) != Some(value));
-    let unexpected = found.keys().find(|key| !expected.contains_key(*key));
-    let text = |key: &Vec<u8>| String::from_utf8_lossy(key).into_owned();
-    assert!(
-        different.is_none() && unexpected.is_none(),
-        "{} rows instead of {}; missing or different: {:?}; unexpected: {:?}",
-        found.len(),
-        expected.len(),
-        different.map(|(key, _)| text(key)),
-        unexpected.map(text)
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -127,7 +113,7 @@ async fn import_under_faults(word_list: Rows) {
 
     let mut expected: Rows = word_list;
     expected.extend(edge_cases);
-    assert_equal(&export(&cluster).await, &expected);
+    assert_rows(&export(&cluster).await, &expected);
     verify_appends(&client, &histories).await;
     let json = cluster.flotilla(&["--json", "ctl", "query"]).await.expect(0, &[]).json();
     let mut owners = BTreeMap::<u64, usize>::new();

@@ -24,9 +24,8 @@ fn is_positive(number: &Value) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn overview_shows_the_traffic_and_events_of_another_node_also_after_it_fails() {
-    let cluster = Cluster::builder().nodes(2).controllers(1).shards(1).http().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[2])]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(2).controllers(1).shards(1).http().start_with_groups(&[(1, &[2])]).await;
     let has_writes = |it: &Value| any(&it["traffic"], |point| is_positive(&point["writes_per_second"]));
     let writing = async {
         loop {
@@ -55,12 +54,8 @@ async fn overview_shows_the_traffic_and_events_of_another_node_also_after_it_fai
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_outside_a_cluster_says_what_it_is_waiting_for() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).http().start_uninitialised().await;
-    eventually("the node has started", WAIT_TIMEOUT, async || {
-        let log = cluster.node(1).log_text();
-        if log.contains("event=node_started") { Ok(()) } else { Err(log) }
-    })
-    .await;
+    let cluster = Cluster::single_node().http().start_uninitialised().await;
+    cluster.node(1).wait_for_log(&["event=node_started"]).await;
     let is_waiting = |it: &Value| any(&it["problems"], |problem| problem["kind"] == "node_waiting");
     let overview = overview_when(&cluster, "the node is waiting", is_waiting).await;
     assert!(overview["problems"].to_string().contains("flotilla init"), "{overview}");
@@ -98,9 +93,5 @@ async fn only_admins_see_errors_events_and_backups_and_their_actions_are_audited
     assert!(seen["admin"] == false && seen["events"].is_null() && seen["migrations"].is_null(), "{seen}");
 
     let parts = ["admin action", "user=\"root\"", "/api/move", "move shard 0 to group 1", "outcome=\"OK\""];
-    eventually("the move is audited", WAIT_TIMEOUT, async || {
-        let log = cluster.node(1).log_text();
-        log.lines().find(|line| parts.iter().all(|part| line.contains(part))).map(drop).ok_or(log.clone())
-    })
-    .await;
+    cluster.node(1).wait_for_log(&parts).await;
 }

@@ -98,9 +98,7 @@ async fn request_with_newer_protocol_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn controller_outage_fails_ctl_but_not_reads_and_writes() {
-    let cluster = Cluster::builder().nodes(6).shards(4).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[4, 5, 6])]).await;
+    let (cluster, client) = Cluster::builder().nodes(6).shards(4).start_with_groups(&[(1, &[4, 5, 6])]).await;
     client.put("kept", "x").await.unwrap();
     // The controller loses its quorum, so admin commands must fail.
     cluster.kill9(&[1, 2]);

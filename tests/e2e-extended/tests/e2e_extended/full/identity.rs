@@ -40,14 +40,6 @@ fn replicas_on_disk(process: &NodeProcess) -> BTreeSet<String> {
     entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned()).collect()
 }
 
-async fn wait_for_status(cluster: &Cluster, code: i32, text: &str) {
-    eventually(&format!("status prints {text:?}"), WAIT_TIMEOUT, async || {
-        let status = cluster.flotilla(&["status"]).await;
-        (status.exit_code == code && status.stdout.contains(text)).then_some(()).ok_or(format!("{status:?}"))
-    })
-    .await;
-}
-
 /// Waits until the nodes have opened their replicas of group `gid`, and the controller knows that it has
 /// started.
 async fn wait_for_replicas(cluster: &Cluster, client: &Client, gid: u64, count: usize) {
@@ -66,12 +58,8 @@ fn copy_dir(from: &Path, to: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_wait_for_init_which_needs_all_controllers_and_works_once() {
     let cluster = Cluster::builder().http().start_uninitialised().await;
-    wait_for_status(&cluster, 1, "node 3").await;
-    eventually("node 1 logs that it is waiting", WAIT_TIMEOUT, async || {
-        let log = cluster.node(1).log_text();
-        log.contains("waiting: the node is not initialised").then_some(()).ok_or(log)
-    })
-    .await;
+    cluster.wait_for_status(1, "node 3").await;
+    cluster.node(1).wait_for_log(&["waiting: the node is not initialised"]).await;
     let (code, page) = cluster.http(1, "GET /readyz", "").await;
     assert!(code == 503 && page.contains("run flotilla init"), "{code}: {page}");
     cluster.flotilla(&["status"]).await.expect(1, &["is waiting: the node is not initialised"]);
@@ -106,7 +94,7 @@ async fn interrupted_init_is_finished_by_running_it_again() {
     let cluster = Cluster::builder().start_uninitialised().await;
     // Node 2 cannot create its file, so init stops after node 1 has accepted the plan.
     let obstacle = cluster.node(2).data_dir().join("bootstrap.new");
-    wait_for_status(&cluster, 1, &format!("node 2 ({}) is waiting", cluster.node(2).spec().listen)).await;
+    cluster.wait_for_status(1, &format!("node 2 ({}) is waiting", cluster.node(2).spec().listen)).await;
     fs::create_dir(&obstacle).expect("the directory can be created");
     let file = cluster.node(1).data_dir().join("bootstrap");
     eventually("init fails at node 2", WAIT_TIMEOUT, async || {
@@ -182,9 +170,7 @@ async fn node_of_an_earlier_bootstrap_exits_and_keeps_its_data() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_that_was_initialised_alone_does_not_stop_the_cluster() {
-    let cluster = Cluster::builder().shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let (cluster, client) = Cluster::builder().shards(2).start_with_groups(&[(1, &[1, 2, 3])]).await;
     cluster.kill9(&[1]);
     let spec = cluster.node(1).spec().clone();
     let parent = cluster.dir().join("second");
@@ -200,12 +186,8 @@ async fn one_node_that_was_initialised_alone_does_not_stop_the_cluster() {
     // Node 2 tries to register at node 1 first.
     cluster.stop(&[2]).await;
     cluster.restart(&[2]);
-    eventually("node 2 reports the foreign node", WAIT_TIMEOUT, async || {
-        let log = cluster.node(2).log_text();
-        log.contains("created by another flotilla init, so it is ignored").then_some(()).ok_or(log)
-    })
-    .await;
-    wait_for_status(&cluster, 1, "another flotilla init").await;
+    cluster.node(2).wait_for_log(&["created by another flotilla init, so it is ignored"]).await;
+    cluster.wait_for_status(1, "another flotilla init").await;
     client.put("key", "value").await.unwrap();
 
     // With its usual list, the foreign node finds that it is the odd one.
@@ -223,9 +205,7 @@ async fn one_node_that_was_initialised_alone_does_not_stop_the_cluster() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn duplicate_id_copied_directory_and_duplicate_address_are_refused() {
-    let cluster = Cluster::builder().shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let (cluster, client) = Cluster::builder().shards(2).start_with_groups(&[(1, &[1, 2, 3])]).await;
     wait_for_replicas(&cluster, &client, 1, 3).await;
     let rows = make_rows("row-", 20, 10);
     put_all(&client, &rows).await;
@@ -246,7 +226,7 @@ async fn duplicate_id_copied_directory_and_duplicate_address_are_refused() {
     cluster.stop(&[3]).await;
     copy_dir(&cluster.node(3).data_dir(), &copy.data_dir());
     cluster.restart(&[3]);
-    wait_for_status(&cluster, 0, "healthy").await;
+    cluster.wait_for_status(0, "healthy").await;
     copy.start();
     expect_exit(&copy, &["node 3 is already running at", &address, "is a copy"]).await;
 
@@ -259,9 +239,8 @@ async fn duplicate_id_copied_directory_and_duplicate_address_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_directory_does_not_replace_the_only_replica_of_a_group() {
-    let cluster = Cluster::builder().nodes(2).controllers(1).shards(2).http().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[2])]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(2).controllers(1).shards(2).http().start_with_groups(&[(1, &[2])]).await;
     client.put("key", "kept").await.unwrap();
 
     // The node starts while its disk is not mounted.
@@ -270,7 +249,7 @@ async fn empty_directory_does_not_replace_the_only_replica_of_a_group() {
     cluster.stop(&[2]).await;
     fs::rename(&mounted, &unmounted).expect("the directory can be moved");
     cluster.restart(&[2]);
-    wait_for_status(&cluster, 1, "without which group 1 has no quorum").await;
+    cluster.wait_for_status(1, "without which group 1 has no quorum").await;
     let (code, page) = cluster.http(2, "GET /readyz", "").await;
     assert!(code == 503 && page.contains("that the disk is mounted"), "{code}: {page}");
 
@@ -279,15 +258,13 @@ async fn empty_directory_does_not_replace_the_only_replica_of_a_group() {
     fs::rename(&unmounted, &mounted).expect("the directory can be moved");
     cluster.restart(&[2]);
     assert_eq!(client.get("key").await.unwrap().expect("the key exists").value, "kept");
-    wait_for_status(&cluster, 0, "healthy").await;
+    cluster.wait_for_status(0, "healthy").await;
     cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replaced_node_that_resumes_exits_and_keeps_its_data() {
-    let cluster = Cluster::builder().shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let (cluster, client) = Cluster::builder().shards(2).start_with_groups(&[(1, &[1, 2, 3])]).await;
     wait_for_replicas(&cluster, &client, 1, 3).await;
     let replicas = replicas_on_disk(cluster.node(3));
 
@@ -310,9 +287,8 @@ async fn replaced_node_that_resumes_exits_and_keeps_its_data() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn remove_node_forgets_and_decommissions_a_dead_or_drained_node() {
-    let cluster = Cluster::builder().nodes(5).controllers(1).shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(5).controllers(1).shards(2).start_with_groups(&[(1, &[1, 2, 3])]).await;
     wait_for_replicas(&cluster, &client, 1, 3).await;
     cluster.flotilla(&["ctl", "remove-node", "9"]).await.expect(1, &["9 never registered"]);
 
@@ -338,7 +314,7 @@ async fn remove_node_forgets_and_decommissions_a_dead_or_drained_node() {
     }
     let nodes: Vec<u64> = cluster.registry(&client).await.nodes.iter().map(|record| record.node).collect();
     assert_eq!(nodes, [1, 2, 4]);
-    wait_for_status(&cluster, 0, "healthy").await;
+    cluster.wait_for_status(0, "healthy").await;
 
     cluster.restart(&[3]);
     expect_exit(cluster.node(3), &["node 3 was removed from the cluster", "data is left in place"]).await;
@@ -373,10 +349,6 @@ async fn new_node_at_the_addresses_of_a_dead_one_is_reachable_over_tls() {
     cluster.flotilla(&["--relay", "never", "put", "key", "stored"]).await.expect(0, &[]);
     // The second gateway is the successor's own.
     for node in [1, 2] {
-        eventually("the gateway serves the key", WAIT_TIMEOUT, async || {
-            let page = cluster.http(node, "GET /v1/kv/key", "").await;
-            (page.0 == 200).then_some(()).ok_or(format!("{page:?}"))
-        })
-        .await;
+        cluster.wait_for_page(node, "GET /v1/kv/key", 200, "").await;
     }
 }

@@ -40,9 +40,7 @@ async fn scan_json(cluster: &Cluster, prefix: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn export_and_import_keep_bytes_and_expiry_and_destroy_nothing() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1])]).await;
+    let (cluster, client) = Cluster::single_node().start_with_groups(&[(1, &[1])]).await;
     assert_eq!(scan_json(&cluster, "").await, json!([]));
     import_from_pipe(&cluster, b"\xef\xbb\xbfalice\t1\r\nbob\t2\r\nold\t3\texpires_at_ms=1")
         .await

@@ -130,8 +130,7 @@ async fn cancelled_move_stops_immediately_and_can_be_retried() {
     fixture.cancel(1, &["not moving"]).await;
     // When requested again, the move completes and includes the writes made in the meantime.
     fixture.set_move_rate(0).await;
-    fixture.cluster.move_no_wait(&fixture.client, fixture.shard, 2).await;
-    fixture.cluster.wait_settled(&fixture.client).await;
+    fixture.cluster.move_shard(&fixture.client, fixture.shard, 2).await;
     appenders.wait_for_acks(10).await;
     appenders.stop_and_verify(&fixture.client).await;
     fixture.finish(2).await;
@@ -258,9 +257,8 @@ async fn move_converges_by_throttling_faster_writers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rebalance_equalizes_group_sizes() {
-    let cluster = Cluster::builder().shards(8).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
+    let (cluster, client) =
+        Cluster::builder().shards(8).start_with_groups(&[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
     let mut data = Rows::new();
     // Put all data on group 1.
     for shard in shards_of(&cluster.config(&client).await, 1) {
@@ -308,9 +306,8 @@ async fn rebalance_equalizes_group_sizes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rebalance_plan_moves_shards_off_a_hot_group() {
-    let cluster = Cluster::builder().shards(8).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
+    let (cluster, client) =
+        Cluster::builder().shards(8).start_with_groups(&[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
     let config = cluster.config(&client).await;
     let group_rows = |gid| -> Rows {
         let shard_rows = |shard| make_rows(&format!("{}row-", hashtag_for_shard(shard, 8)), 10, 1000);

@@ -26,9 +26,8 @@ async fn read_replies(cluster: &Cluster, node: u64) -> Vec<Option<Reply>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hints_name_client_addresses_and_raft_members_have_peer_addresses() {
-    let cluster = Cluster::builder().nodes(2).controllers(2).shards(1).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2])]).await;
+    let (cluster, _) =
+        Cluster::builder().nodes(2).controllers(2).shards(1).start_with_groups(&[(1, &[1, 2])]).await;
     let address = |node: u64| cluster.node(node).spec().advertise.clone();
     eventually("the followers name the leaders' client addresses", WAIT_TIMEOUT, async || {
         let leader = cluster.wait_leader(1).await;

@@ -200,9 +200,8 @@ async fn groups_are_forced_or_refilled_while_the_others_serve() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn controller_is_rebuilt_without_any_survivor() {
-    let cluster = Cluster::builder().nodes(2).controllers(1).shards(SHARDS).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[2])]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(2).controllers(1).shards(SHARDS).start_with_groups(&[(1, &[2])]).await;
     write_all(&cluster, &client, "kept").await;
     cluster.kill9(&[1]);
     std::fs::write(plan_path(&cluster), "precious").unwrap();

@@ -2,11 +2,11 @@
 //! the tests point those elsewhere. The simulator's tests check how long each change of path takes.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions, ErrorKind, Relay};
 use flotilla_e2e::cluster::binary::{self, CommandOutput};
 use flotilla_e2e::cluster::limiter::Weight;
+use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, ports, secure};
 use flotilla_e2e::proxy::{LinkFaults, Proxy};
 use flotilla_env::Environment;
@@ -21,8 +21,6 @@ use flotilla_proto::relay::RELAY_TO_METADATA;
 use tokio::net::TcpListener;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Leads the advertised client address of each node to `target(node)`.
 fn redirect(cluster: &Cluster, target: impl Fn(u64) -> String) {
@@ -41,7 +39,7 @@ async fn flotilla(endpoint: &str, arguments: &[&str]) -> CommandOutput {
 
 /// Runs a command until it exits with `code`, as `status` does only once the cluster has settled.
 async fn wait_for_exit(endpoint: &str, arguments: &[&str], code: i32) -> CommandOutput {
-    eventually(&format!("{arguments:?} exits with {code}"), TIMEOUT, async || {
+    eventually(&format!("{arguments:?} exits with {code}"), WAIT_TIMEOUT, async || {
         let output = flotilla(endpoint, arguments).await;
         if output.exit_code == code { Ok(output) } else { Err(format!("{output:?}")) }
     })
@@ -64,13 +62,13 @@ impl Network for Nat {
 async fn connect_behind_nat(env: Environment, endpoint: &str, elsewhere: &str) -> Client {
     let nat = Nat { inner: env.network.clone(), endpoint: endpoint.into(), elsewhere: elsewhere.into() };
     let env = Environment { network: Arc::new(nat), ..env };
-    let options = ClientOptions::new([endpoint]).timeout(TIMEOUT);
+    let options = ClientOptions::new([endpoint]).timeout(WAIT_TIMEOUT);
     Client::connect_with(options, &env).await.expect("the client connects")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_forwarded_port_is_enough_whatever_is_at_the_advertised_addresses() {
-    let other_cluster = Cluster::builder().nodes(1).controllers(1).weight(Weight::Medium).start().await;
+    let other_cluster = Cluster::single_node().weight(Weight::Medium).start().await;
     let cluster = Cluster::builder().shards(2).link_faults(LinkFaults::default()).start().await;
     cluster.join(&cluster.client().await, &[(1, &[2]), (2, &[3])]).await;
     let endpoint = listen_address(&cluster, 1);
@@ -112,7 +110,7 @@ async fn client_returns_to_direct_connections_and_dead_nodes_are_still_reported(
     let forwarded = Proxy::start(listen_address(&cluster, 1), LinkFaults::default()).await;
     let endpoint = forwarded.address();
     let connect = async |relay| {
-        let options = ClientOptions::new([&endpoint]).timeout(TIMEOUT).relay(relay);
+        let options = ClientOptions::new([&endpoint]).timeout(WAIT_TIMEOUT).relay(relay);
         Client::connect_with(options, &Environment::real()).await.expect("the client connects")
     };
     let is_relayed = async |client: &Client| {
@@ -125,7 +123,7 @@ async fn client_returns_to_direct_connections_and_dead_nodes_are_still_reported(
     let always = connect(Relay::Always).await;
     assert!(is_relayed(&auto).await && is_relayed(&always).await);
     redirect(&cluster, |node| listen_address(&cluster, node));
-    eventually("writes bypass the endpoint", TIMEOUT, async || {
+    eventually("writes bypass the endpoint", WAIT_TIMEOUT, async || {
         if is_relayed(&auto).await { Err("relayed".to_owned()) } else { Ok(()) }
     })
     .await;
@@ -136,7 +134,7 @@ async fn client_returns_to_direct_connections_and_dead_nodes_are_still_reported(
     let mut reports = Vec::new();
     for (relay, cause) in [("never", "refused"), ("auto", "refused"), ("always", "cannot reach")] {
         // On a slow host, `status` may time out on the node before it has learned the cause.
-        let report = eventually("status names the cause", TIMEOUT, async || {
+        let report = eventually("status names the cause", WAIT_TIMEOUT, async || {
             let status = wait_for_exit(&endpoint, &["--relay", relay, "--json", "status"], 1).await.json();
             assert_eq!(status["nodes"][2]["reachable"], false, "{status}");
             let report = status["nodes"][2]["error"].to_string();
@@ -177,17 +175,14 @@ async fn relayed_calls_over_tls_have_the_rights_of_their_caller() {
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_reaches_only_the_client_rpcs_of_registered_nodes() {
     let cluster = Cluster::builder().nodes(2).controllers(1).start().await;
-    let via_node_1 = |target: &str| {
-        let service = cluster.env().network.connect(&cluster.endpoints()[0], ConnectionClass::Client);
-        with_metadata(service.expect("an address"), RELAY_TO_METADATA, target)
-    };
+    let via_node_1 = |target: &str| with_metadata(cluster.service(1), RELAY_TO_METADATA, target);
     let node_at = async |target: &str| {
         let response =
             ShardCtrlerServiceClient::new(via_node_1(target)).get_status(GetStatusRequest {}).await;
         response.map(|response| response.into_inner().node).map_err(|status| status.message().to_owned())
     };
     let node_2 = &cluster.endpoints()[1];
-    assert_eq!(eventually("node 1 knows node 2", TIMEOUT, async || node_at(node_2).await).await, 2);
+    assert_eq!(eventually("node 1 knows node 2", WAIT_TIMEOUT, async || node_at(node_2).await).await, 2);
     // The shared connection must outlast HTTP/2's limits on unusual frames.
     for call in 0..250 {
         assert_eq!(node_at(node_2).await, Ok(2), "call {call}");

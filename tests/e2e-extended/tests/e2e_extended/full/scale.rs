@@ -13,7 +13,6 @@ use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard};
 use flotilla_e2e::load::{Appenders, RandomClients};
 use flotilla_e2e::rows::{assert_get_all, assert_scan, make_rows, put_all};
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{QueryRequest, WatchConfigRequest};
 
@@ -29,12 +28,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 #[tokio::test(flavor = "multi_thread")]
 async fn query_returns_the_topology_only_if_it_is_newer_than_the_callers() {
     // Node 1 answers from its controller replica, and node 2 from its cache.
-    let cluster = Cluster::builder().nodes(2).controllers(1).start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+    let (cluster, _) = Cluster::builder().nodes(2).controllers(1).start_with_groups(&[(1, &[1])]).await;
     for node in [1, 2] {
-        let service =
-            cluster.env().network.connect(&cluster.node(node).spec().listen, ConnectionClass::Client);
-        let grpc = ShardCtrlerServiceClient::new(service.unwrap());
+        let grpc = ShardCtrlerServiceClient::new(cluster.service(node));
         let query = async |num, known: Option<(u64, u64)>| {
             let known =
                 known.map(|(config, revision)| WatchConfigRequest { config, revision, deltas: false });
@@ -165,12 +161,7 @@ fn check_balanced(view: &ClusterView, nodes: usize) -> Result<(), String> {
 
 /// Checks that the tools see the whole cluster, also from a node without a controller replica.
 async fn check_tools(cluster: &Cluster) {
-    eventually("flotilla status reports no problem", WAIT_TIMEOUT, async || {
-        let status = cluster.flotilla(&["status"]).await;
-        let is_healthy = status.exit_code == 0 && status.stdout.contains("120 of 120 served");
-        is_healthy.then_some(()).ok_or(status.stdout)
-    })
-    .await;
+    cluster.wait_for_status(0, "120 of 120 served").await;
     let archive = cluster.dir().join("doctor.tar.gz");
     cluster.flotilla(&["doctor", &archive.to_string_lossy()]).await.expect(0, &["15 of 15 nodes"]);
     let last = NODES_MANY as u64;

@@ -7,16 +7,12 @@ use std::path::Path;
 use std::process::Stdio;
 
 use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
-use flotilla_e2e::cluster::{Cluster, ClusterBuilder, binary, eventually};
+use flotilla_e2e::cluster::{Cluster, binary, eventually};
 use flotilla_e2e::proxy::LinkFaults;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
-
-fn single_node() -> ClusterBuilder {
-    Cluster::builder().nodes(1).controllers(1).shards(4)
-}
 
 /// Returns the command that starts the stopped node 1 after the shell command `setup`.
 fn node_command(cluster: &Cluster, setup: &str) -> Command {
@@ -51,7 +47,7 @@ fn stalled_destination() -> (OwnedFd, UnixStream) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_serves_and_stops_although_its_output_is_closed_full_or_stalled() {
-    let cluster = single_node().http().start().await;
+    let cluster = Cluster::single_node().shards(4).http().start().await;
     let client = cluster.client_with_timeout(WAIT_TIMEOUT).await;
     cluster.stop(&[1]).await;
     let closed: OwnedFd = std::io::pipe().expect("a pipe").1.into();
@@ -63,11 +59,7 @@ async fn node_serves_and_stops_although_its_output_is_closed_full_or_stalled() {
         let node = command.spawn().expect("the node starts");
         // Opening a replica writes to the log.
         cluster.join_no_wait(&client, &[(gid, &[1])]).await;
-        eventually("the new group serves", WAIT_TIMEOUT, async || {
-            let status = cluster.flotilla(&["status"]).await;
-            if status.exit_code == 0 { Ok(()) } else { Err(status.stdout) }
-        })
-        .await;
+        cluster.wait_for_success(&["status"]).await;
         client.put("key", gid.to_string()).await.unwrap();
         if fails {
             assert!(cluster.metric(1, "node_dropped_log_lines_total").await > 0.0);
@@ -78,13 +70,9 @@ async fn node_serves_and_stops_although_its_output_is_closed_full_or_stalled() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sighup_is_logged_and_ignored_and_budgets_follow_the_memory_limit() {
-    let cluster = single_node().setting("memory_limit_bytes", "\"512MiB\"").start().await;
+    let cluster = Cluster::single_node().shards(4).setting("memory_limit_bytes", "\"512MiB\"").start().await;
     kill_process(cluster.node(1).pid().expect("a process"), Signal::HUP).expect("the signal can be sent");
-    eventually("the node logs the signal", WAIT_TIMEOUT, async || {
-        let log = cluster.node(1).log_text();
-        if log.contains("ignoring SIGHUP") { Ok(()) } else { Err(log) }
-    })
-    .await;
+    cluster.node(1).wait_for_log(&["ignoring SIGHUP"]).await;
     assert!(cluster.node(1).log_text().contains("memory-limit-bytes=512MiB"));
     let budgets = &cluster.flotilla(&["--json", "ctl", "settings"]).await.expect(0, &[]).json()["budgets"];
     assert_eq!(budgets["write-buffer-bytes"]["nodes"], json!({ "1": 64 << 20 }));
@@ -95,7 +83,7 @@ async fn sighup_is_logged_and_ignored_and_budgets_follow_the_memory_limit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn low_open_file_limit_is_refused_at_start_and_explained_in_status() {
-    let cluster = single_node().start().await;
+    let cluster = Cluster::single_node().shards(4).start().await;
     let client = cluster.client_with_timeout(WAIT_TIMEOUT).await;
     cluster.stop(&[1]).await;
     let refused = timeout(WAIT_TIMEOUT, node_command(&cluster, "ulimit -n 128").output()).await;
@@ -154,7 +142,7 @@ async fn cluster_and_client_recover_after_two_nodes_swap_addresses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_without_relay_that_reaches_only_its_endpoint_is_told_about_advertised_addresses() {
-    let cluster = single_node().link_faults(LinkFaults::default()).start().await;
+    let cluster = Cluster::single_node().shards(4).link_faults(LinkFaults::default()).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1])]).await;
     // The node advertises its proxy, so from now on only its listen address works.

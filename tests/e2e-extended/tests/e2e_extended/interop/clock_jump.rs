@@ -15,9 +15,7 @@ const DAY_MS: u64 = 86_400_000;
 #[tokio::test(flavor = "multi_thread")]
 async fn clock_jump_is_reported_and_reset_clock_undoes_it() {
     let library = tools::datefudge();
-    let cluster = Cluster::builder().shards(SHARDS).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, NODES)]).await;
+    let (cluster, client) = Cluster::builder().shards(SHARDS).start_with_groups(&[(1, NODES)]).await;
     let [log, expired, during, new] = [0, 1, 2, 3].map(|nth| key_in_shard(1, SHARDS, nth));
     let before = append(write_id(1, 1), &log, "a");
     assert_eq!(cluster.command(&[1], &before).await.code(), Code::Ok);

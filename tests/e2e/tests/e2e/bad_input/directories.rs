@@ -29,9 +29,7 @@ fn with_flags(mut arguments: Vec<String>, changes: &[(&str, &str)]) -> Vec<Strin
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
-    let cluster = Cluster::builder().shards(4).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let (cluster, client) = Cluster::builder().shards(4).start_with_groups(&[(1, &[1, 2, 3])]).await;
     client.put("kept", "x").await.unwrap();
     let arguments = cluster.node(1).arguments();
     let dir = cluster.node(1).data_dir().display().to_string();

@@ -91,11 +91,6 @@ async fn cli_rejects_oversized_and_invalid_data() {
     assert_unchanged(cluster).await;
 }
 
-/// Sends a command to the leader of group 1 and returns its reply.
-async fn send_to_group(cluster: &Cluster, command: CommandRequest) -> kv::Reply {
-    cluster.command(&[1], &command).await
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_grpc_requests_are_rejected_without_side_effects() {
     let cluster = start_one_group().await;
@@ -113,11 +108,11 @@ async fn invalid_grpc_requests_are_rejected_without_side_effects() {
         ("a transaction with an empty key", txn([key_in_shard(0, SHARDS, 0), String::new()])),
     ];
     for (name, command) in invalid {
-        let reply = send_to_group(&cluster, command).await;
+        let reply = cluster.command(&[1], &command).await;
         assert_eq!(reply.code(), Code::Invalid, "{name}: {reply:?}");
         assert!(!reply.message.is_empty(), "{name}: refused without a message");
     }
-    let reply = send_to_group(&cluster, txn(vec!["key".to_owned(); TXN_OPS_MAX + 1])).await;
+    let reply = cluster.command(&[1], &txn(vec!["key".to_owned(); TXN_OPS_MAX + 1])).await;
     assert_eq!(reply.code(), Code::TooLarge, "{reply:?}");
     assert!(reply.message.contains(&TXN_OPS_MAX.to_string()), "{}", reply.message);
 

@@ -12,8 +12,7 @@ use tokio::time::timeout;
 #[tokio::test(flavor = "multi_thread")]
 async fn grpcurl_needs_only_an_address() {
     let grpcurl = flotilla_test_support::tools::pinned("grpcurl");
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(4).start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+    let (cluster, _) = Cluster::single_node().shards(4).start_with_groups(&[(1, &[1])]).await;
     let address = &cluster.endpoints()[0];
     let run = async |before: &[&str], after: &[&str]| {
         let mut command = Command::new(&grpcurl);
@@ -66,9 +65,7 @@ async fn grpcurl_needs_only_an_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn write_with_a_field_of_a_later_release_is_refused() {
     let grpcurl = flotilla_test_support::tools::pinned("grpcurl");
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(1).http().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1])]).await;
+    let (cluster, client) = Cluster::single_node().shards(1).http().start_with_groups(&[(1, &[1])]).await;
     let protos = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto/proto");
     let put = json!({"key": "a2V5", "later": true});
     let id = json!({"client": 1, "seq": 1, "issued_at_ms": flotilla_e2e::raw_requests::now_ms()});

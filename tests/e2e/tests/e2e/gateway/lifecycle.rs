@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_proto::v1::ErrorReason;
 
 use super::{get, lock, ok, put, refused};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_works_from_before_init_until_shutdown_and_without_a_controller() {
@@ -16,12 +15,12 @@ async fn gateway_works_from_before_init_until_shutdown_and_without_a_controller(
     assert!(refused(kv.put(put("k", "early")).await, ErrorReason::NotInitialized).contains("flotilla init"));
     cluster.flotilla(&["init", "--shards", "4", "--groups-per-node=0", "--replicas=0"]).await.expect(0, &[]);
     let client = cluster.client().await;
-    eventually("all nodes have registered", TIMEOUT, async || {
+    eventually("all nodes have registered", WAIT_TIMEOUT, async || {
         let nodes = cluster.registry(&client).await.nodes.len();
         if nodes == 3 { Ok(()) } else { Err(format!("{nodes} nodes")) }
     })
     .await;
-    eventually("a write before the first join names the next step", TIMEOUT, async || {
+    eventually("a write before the first join names the next step", WAIT_TIMEOUT, async || {
         let status = kv.put(put("k", "early")).await.expect_err("there is no group");
         status.message().contains("flotilla ctl join").then_some(()).ok_or(status.to_string())
     })
@@ -41,7 +40,7 @@ async fn gateway_works_from_before_init_until_shutdown_and_without_a_controller(
     // Node 3 has no replica, so all that it knows after the restart is its saved topology.
     cluster.kill9(&[1]);
     cluster.restart(&[3]);
-    eventually("node 3 serves a write", TIMEOUT, async || {
+    eventually("node 3 serves a write", WAIT_TIMEOUT, async || {
         kv.put(put("k", "two")).await.map_err(|status| status.to_string())
     })
     .await;
@@ -50,7 +49,7 @@ async fn gateway_works_from_before_init_until_shutdown_and_without_a_controller(
     // A slow host may deliver the gateway's explanation only after the caller's deadline.
     cluster.node(2).pause();
     for (is_write, expected) in [(true, "OUTCOME_UNKNOWN"), (false, "UNAVAILABLE")] {
-        eventually("the gateway explains a failure before the deadline", TIMEOUT, async || {
+        eventually("the gateway explains a failure before the deadline", WAIT_TIMEOUT, async || {
             let status = match is_write {
                 true => kv.put(with_deadline(put("k", "three"))).await.expect_err("the group is paused"),
                 false => kv.get(with_deadline(get("k"))).await.expect_err("the group is paused"),

@@ -1,9 +1,8 @@
 //! The gateway acts as its node, so it must apply the user's permissions itself.
 
+use flotilla_client::Client;
 use flotilla_client::access::{Change, Grant, Permission, UserRole};
-use flotilla_client::{Client, Environment};
 use flotilla_e2e::cluster::{Cluster, secure};
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::v1::compare::Expected;
 use flotilla_proto::v1::operation::Request;
 use flotilla_proto::v1::{self, ErrorReason};
@@ -18,10 +17,8 @@ async fn user_of_a_secure_gateway_reaches_only_its_own_keys_and_idempotency_keys
     // Node 1 serves one group in process, and the other over the peer port.
     cluster.join(&client, &[(1, &[1]), (2, &[2])]).await;
     let grants = vec![Grant::new(Permission::Read, "shop/"), Grant::new(Permission::Write, "shop/")];
-    let token = secure::add_user(&client, "shop", grants).await.parse().expect("a token");
-    let env = Environment::real().with_credentials(Some(&cluster.anonymous_tls()), Some(&token));
-    let service = env.network.connect(&cluster.endpoints()[0], ConnectionClass::Client).expect("an address");
-    let mut shop = Kv::new(service);
+    let token = secure::add_user(&client, "shop", grants).await;
+    let mut shop = Kv::new(cluster.service_with_token(1, &token));
     let mut root = cluster.gateway(1);
 
     for key in (0..8).map(|index| format!("shop/{index}")) {

@@ -1,9 +1,8 @@
 //! Counts and deletions by prefix, through the gateway and the command line.
 
 use flotilla_client::access::{Grant, Permission};
-use flotilla_client::{Client, Environment, Ops};
+use flotilla_client::{Client, Ops};
 use flotilla_e2e::cluster::{Cluster, secure};
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::v1::{self, ErrorReason};
 
 use super::{Kv, ok, refused};
@@ -25,14 +24,11 @@ async fn fill(client: &Client) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deletion_by_prefix_removes_exactly_its_keys_and_needs_permission_for_all() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(4).secure().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1]), (2, &[1])]).await;
+    let (cluster, client) =
+        Cluster::single_node().shards(4).secure().start_with_groups(&[(1, &[1]), (2, &[1])]).await;
     let grants = vec![Grant::new(Permission::Read, "p/"), Grant::new(Permission::Write, "p/9")];
-    let token = secure::add_user(&client, "user", grants).await.parse().expect("a token");
-    let env = Environment::real().with_credentials(Some(&cluster.anonymous_tls()), Some(&token));
-    let service = env.network.connect(&cluster.endpoints()[0], ConnectionClass::Client).expect("an address");
-    let mut user = Kv::new(service);
+    let token = secure::add_user(&client, "user", grants).await;
+    let mut user = Kv::new(cluster.service_with_token(1, &token));
     let mut root = cluster.gateway(1);
 
     fill(&client).await;

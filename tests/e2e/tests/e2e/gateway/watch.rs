@@ -193,7 +193,7 @@ fn is_listed(events: &[v1::Event]) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_cursor_is_compacted_unless_the_watch_lists_again() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(4).http().start().await;
+    let cluster = Cluster::single_node().shards(4).http().start().await;
     let client = cluster.client().await;
     cluster.flotilla(&["ctl", "settings", "watch-keep-bytes=1000"]).await.expect(0, &[]);
     cluster.join(&client, &[(1, &[1])]).await;

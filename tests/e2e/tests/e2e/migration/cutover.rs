@@ -85,7 +85,7 @@ async fn neither_a_promotion_nor_a_recovery_opens_a_second_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_follow_only_a_successor_whose_certificate_they_trust() {
     let start = async |shards| {
-        let cluster = Cluster::builder().nodes(1).controllers(1).shards(shards).secure().start().await;
+        let cluster = Cluster::single_node().shards(shards).secure().start().await;
         cluster.join(&cluster.client().await, &[(1, &[1])]).await;
         cluster
     };

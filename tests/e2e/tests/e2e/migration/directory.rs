@@ -10,9 +10,7 @@ use flotilla_e2e::rows::{assert_scan, make_rows, put_all};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_to_directory_survives_a_restart_and_restores() {
-    let cluster = Cluster::builder().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
+    let (cluster, client) = Cluster::builder().start_with_groups(&[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
     let rows = make_rows("row", 200, 500);
     put_all(&client, &rows).await;
     let in_data_dir = cluster.node(2).data_dir().join("backup");
@@ -53,9 +51,7 @@ async fn backup_to_directory_survives_a_restart_and_restores() {
     assert_eq!(fs::read(kept.path().join("notes.txt")).expect("exists"), b"precious");
     cluster.finish().await;
 
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(4).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1])]).await;
+    let (cluster, client) = Cluster::single_node().shards(4).start_with_groups(&[(1, &[1])]).await;
     cluster.flotilla(&["restore", &cluster.backup_url("none")]).await.expect(1, &["no complete backup"]);
     cluster.flotilla(&["restore", &format!("file://{path}")]).await.expect(0, &["restored 200 keys"]);
     assert_scan(&client, "", &rows).await;
@@ -65,9 +61,8 @@ async fn backup_to_directory_survives_a_restart_and_restores() {
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup() {
     let start = async |shards| {
-        let cluster = Cluster::builder().nodes(1).controllers(1).shards(shards).http().start().await;
-        let client = cluster.client().await;
-        cluster.join(&client, &[(1, &[1]), (2, &[1])]).await;
+        let (cluster, client) =
+            Cluster::single_node().shards(shards).http().start_with_groups(&[(1, &[1]), (2, &[1])]).await;
         (cluster, client)
     };
     let ((source, writer), (standby, reader)) = tokio::join!(Box::pin(start(4)), Box::pin(start(7)));
@@ -134,8 +129,7 @@ async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup()
 /// does on different machines.
 #[tokio::test(flavor = "multi_thread")]
 async fn preflight_refuses_directory_that_the_nodes_do_not_share() {
-    let cluster = Cluster::builder().nodes(2).controllers(1).start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+    let (cluster, _) = Cluster::builder().nodes(2).controllers(1).start_with_groups(&[(1, &[1])]).await;
     let mut processes = Vec::new();
     for node in [1, 2] {
         let pid = cluster.node(node).pid().expect("the node runs").as_raw_nonzero();

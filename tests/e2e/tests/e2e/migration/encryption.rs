@@ -37,9 +37,8 @@ async fn encrypted_backup_has_no_plaintext_and_restores_only_intact_and_with_its
     let rows = make_rows("secret", 200, 1000);
 
     // Node 1 creates the job, and node 2 writes the files.
-    let cluster = Cluster::builder().nodes(2).controllers(1).shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[2])]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(2).controllers(1).shards(2).start_with_groups(&[(1, &[2])]).await;
     put_all(&client, &rows).await;
     restart_with_keys(&cluster, 1, BACKUP_KEY).await;
     let start = ["backup", "start", &path, "--wait", "--codec=none", "--keep-objects"];
@@ -60,10 +59,8 @@ async fn encrypted_backup_has_no_plaintext_and_restores_only_intact_and_with_its
     verify().await.expect(0, &["200 keys", "backup is valid"]);
     binary::run(&["backup", "gc", &path, "--no-cluster", "--delete"]).await.expect(1, &[BACKUP_KEY_VAR]);
 
-    let builder = Cluster::builder().nodes(1).controllers(1).shards(3);
-    let cluster = builder.start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1])]).await;
+    let builder = Cluster::single_node().shards(3);
+    let (cluster, client) = builder.start_with_groups(&[(1, &[1])]).await;
     let restore = ["restore", &path];
     cluster.flotilla(&restore).await.expect(1, &["MANIFEST.json is encrypted with key", "is not set"]);
     restart_with_keys(&cluster, 1, &other_key).await;
@@ -97,8 +94,7 @@ async fn encrypted_backup_has_no_plaintext_and_restores_only_intact_and_with_its
 }
 
 async fn start_with_key() -> Cluster {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(2).start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+    let (cluster, _) = Cluster::single_node().shards(2).start_with_groups(&[(1, &[1])]).await;
     restart_with_keys(&cluster, 1, BACKUP_KEY).await;
     cluster
 }

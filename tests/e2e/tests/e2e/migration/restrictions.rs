@@ -6,7 +6,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::sync::{Arc, Mutex};
 
 use flotilla_e2e::cluster::Cluster;
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::restore_v1::RunRequest;
 use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
 use serde_json::json;
@@ -53,8 +52,7 @@ async fn node_contacts_only_the_migration_store_that_its_credentials_list() {
     let listed = Recorder::start(format!("307 Temporary Redirect\r\nlocation: {}/", attacker.url)).await;
     let store = format!("{}/store", listed.url);
     let variables = [("FLOTILLA_STORE_TOKEN", TOKEN), ("FLOTILLA_STORE_URL", &store)];
-    let cluster = Cluster::builder().nodes(1).controllers(1).env_vars(&variables).start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+    let (cluster, _) = Cluster::single_node().env_vars(&variables).start_with_groups(&[(1, &[1])]).await;
 
     let near_misses = [listed.url.clone(), format!("{store}-2"), format!("{store}/../other")];
     for url in near_misses.iter().chain([&attacker.url]) {
@@ -83,11 +81,10 @@ async fn request_cannot_name_a_file_outside_the_credentials_directory() {
         let text = format!("FLOTILLA_STORE_TOKEN={TOKEN}\nFLOTILLA_STORE_URL={}\n", store.url);
         file.expect("a new file").write_all(text.as_bytes()).expect("written");
     }
-    let builder = Cluster::builder().nodes(1).controllers(1).http();
+    let builder = Cluster::single_node().http();
     let cluster = builder.setting("backup_credentials_dir", format!("{dir:?}")).start().await;
     cluster.join(&cluster.client().await, &[(1, &[1])]).await;
-    let service = cluster.env().network.connect(&cluster.endpoints()[0], ConnectionClass::Client);
-    let restores = RestoreServiceClient::new(service.expect("an address"));
+    let restores = RestoreServiceClient::new(cluster.service(1));
     // The CLI refuses a path itself, so these requests bypass it.
     let responses = async |credentials: &str| {
         let body = json!({ "target": store.url, "credentials": credentials }).to_string();

@@ -27,10 +27,6 @@ async fn start(builder: ClusterBuilder, gids: &[u64]) -> (Cluster, TempDir) {
     (cluster, dir)
 }
 
-fn single_node() -> ClusterBuilder {
-    Cluster::builder().nodes(1).controllers(1)
-}
-
 fn url(dir: &TempDir, name: &str) -> String {
     format!("file://{}/{name}", dir.path().display())
 }
@@ -108,7 +104,7 @@ async fn schedule_survives_restart_and_deletes_only_its_own_old_backups() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn continuous_backup_outlasts_an_outage_and_restarts_after_its_objects_are_lost() {
-    let (cluster, dir) = start(single_node().http(), &[1]).await;
+    let (cluster, dir) = start(Cluster::single_node().http(), &[1]).await;
     let base = url(&dir, "points");
     let set = ["backup", "schedule", &base, "--every=300d", "--continuous=200ms"];
     let wait_for_chain = async |id: u64| {
@@ -137,7 +133,7 @@ async fn continuous_backup_outlasts_an_outage_and_restarts_after_its_objects_are
     wait_for_chain(1).await;
     cluster.flotilla(&["backup", "verify", &base, "--deep"]).await.expect(0, &["backup is valid"]);
 
-    let (other, _other_dir) = start(single_node(), &[1]).await;
+    let (other, _other_dir) = start(Cluster::single_node(), &[1]).await;
     other.flotilla(&set).await.expect(2, &["continuous backup of cluster", "choose another prefix"]);
 
     cluster.kill9(&[1]);
@@ -160,7 +156,7 @@ async fn continuous_backup_outlasts_an_outage_and_restarts_after_its_objects_are
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_schedule_is_unhealthy_until_a_backup_succeeds() {
-    let (cluster, dir) = start(single_node(), &[1]).await;
+    let (cluster, dir) = start(Cluster::single_node(), &[1]).await;
     // A file is in the way of the directory.
     std::fs::write(dir.path().join("blocked"), "").expect("the file can be written");
     let base = url(&dir, "blocked");
@@ -184,7 +180,7 @@ fn raw_put(seq: u64) -> CommandRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_write_fails_during_a_backup() {
-    let (cluster, dir) = start(single_node(), &[1]).await;
+    let (cluster, dir) = start(Cluster::single_node(), &[1]).await;
     fill(&cluster, 200).await;
     let client = cluster.client_with_timeout(TIMEOUT).await;
     let stop = AtomicBool::new(false);
@@ -225,7 +221,7 @@ async fn no_write_fails_during_a_backup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn freeze_of_a_backup_shows_in_status_and_thaw_lifts_it_without_a_dump() {
-    let (cluster, dir) = start(single_node(), &[1, 2]).await;
+    let (cluster, dir) = start(Cluster::single_node(), &[1, 2]).await;
     fill(&cluster, 200).await;
     let client = cluster.client_with_timeout(TIMEOUT).await;
     let target = url(&dir, "b");
@@ -261,7 +257,7 @@ async fn freeze(cluster: &Cluster, freeze: u64, lease_ms: u64) -> FreezeResponse
 
 #[tokio::test(flavor = "multi_thread")]
 async fn freeze_without_a_migration_is_bounded_and_does_not_block_later_backups() {
-    let (cluster, dir) = start(single_node(), &[1]).await;
+    let (cluster, dir) = start(Cluster::single_node(), &[1]).await;
     for (id, lease_ms, limit) in [(7, 1_000_000_000_000, "the limit is 60000"), (u64::MAX, 1000, "freeze id")]
     {
         let refused = freeze(&cluster, id, lease_ms).await;

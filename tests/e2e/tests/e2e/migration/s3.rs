@@ -56,7 +56,7 @@ async fn watch_reports_states_and_progress_in_order() {
     }
     fixture.verify("whole").await;
     fixture.assert_cleaned_up("whole").await;
-    let logs = fixture.logs();
+    let logs = fixture.cluster.logs();
     for secret in [ACCESS_KEY, SECRET_KEY, "X-Amz-Signature"] {
         assert!(!watch_output.stdout.contains(secret) && !logs.contains(secret), "{secret} leaked");
     }
@@ -88,7 +88,7 @@ async fn cancel_in_any_state_thaws_and_cleans_up() {
         cancel_in_state(&fixture, state).await;
     }
     fixture.start("move", LONG_DUMP_ARGS).await;
-    fixture.wait_status("frozen", |status| status["state"] == "dump").await;
+    fixture.wait_state("dump").await;
     fixture.cluster.flotilla(&["ctl", "move", "0", "2"]).await.expect(0, &["committed"]);
     // Do not check the state here: the thaw happens while it is still `dump`.
     let status = fixture.status().await;

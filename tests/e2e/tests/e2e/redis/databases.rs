@@ -7,7 +7,7 @@ use flotilla_env::Credentials;
 use flotilla_proto::v1::GetRequest;
 use flotilla_types::keys::database_prefix;
 
-use super::{Connection, one_node, one_small_node, start};
+use super::{Connection, one_small_node, start};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn database_is_apart_from_other_databases_roles_and_apis() {
@@ -157,15 +157,11 @@ async fn check_share_of_patterns(cluster: &Cluster, token: &str) {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn status_names_a_user_who_has_its_share_of_the_connections() {
-    use rustix::process::{Resource, Rlimit, prlimit};
-
-    let cluster = start(one_node().secure()).await;
+    let cluster = start(Cluster::single_node().secure()).await;
     let token =
         secure::add_user(&cluster.client().await, "ada", vec![Grant::new(Permission::Read, "")]).await;
     // This allows 32 Redis connections, of which one user may have 14.
-    let limit = Rlimit { current: Some(512), maximum: Some(512) };
-    let pid = cluster.node(1).pid().expect("the node is running");
-    prlimit(Some(pid), Resource::Nofile, limit).expect("a limit can be lowered");
+    cluster.node(1).limit_open_files(512);
     let mut connections = Vec::new();
     for _ in 0..14 {
         let mut connection = Connection::open_with(&cluster, 1, Some(&cluster.anonymous_tls())).await;

@@ -18,7 +18,7 @@ use flotilla_types::{GroupId, ShardId, shard_of_key};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
-use super::{Connection, SHARDS, address, encode, file, one_node, start};
+use super::{Connection, SHARDS, address, encode, file, start};
 
 /// Some clients retry for ever.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(600);
@@ -88,11 +88,11 @@ async fn collections_survive_a_move_a_crash_a_restore_and_a_promotion_and_free_t
         run(&python, &arguments, Stdio::null()).await.stdout
     };
     let start_target = async |shards| {
-        let cluster = one_node().redis().shards(shards).start().await;
+        let cluster = Cluster::single_node().redis().shards(shards).start().await;
         cluster.join(&cluster.client().await, &[(1, &[1])]).await;
         cluster
     };
-    let (source, standby) = tokio::join!(Box::pin(start(one_node())), Box::pin(start_target(7)));
+    let (source, standby) = tokio::join!(Box::pin(start(Cluster::single_node())), Box::pin(start_target(7)));
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("backup").display().to_string();
     // The first round is in the full backup, and the others are in its log.
@@ -148,7 +148,7 @@ async fn collections_survive_a_move_a_crash_a_restore_and_a_promotion_and_free_t
 async fn replies_equal_those_of_a_real_server() {
     let server = tools::pinned("redis-server");
     let python = tools::pinned("python");
-    let cluster = start(one_node().weight(Weight::Medium)).await;
+    let cluster = start(Cluster::single_node().weight(Weight::Medium)).await;
     let (_plain, plain) = start_reference(&server, cluster.dir(), ServerMode::Standalone).await;
     let (_clustered, clustered) = start_reference(&server, cluster.dir(), ServerMode::Cluster).await;
     let [program, script, page] = ["compare.py", "commands.txt", "../../../../../wiki/Redis.md"].map(file);
@@ -221,7 +221,7 @@ async fn describe_copied_keys(connection: &mut Connection) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_types_survive_an_import_from_a_real_server_and_an_export() {
     let server = tools::pinned("redis-server");
-    let cluster = start(one_node()).await;
+    let cluster = start(Cluster::single_node()).await;
     let (_reference, source_address) = start_reference(&server, cluster.dir(), ServerMode::Standalone).await;
     let url = format!("redis://{source_address}");
     let mut source = Connection::connect(source_address, None).await;
@@ -252,7 +252,7 @@ async fn all_types_survive_an_import_from_a_real_server_and_an_export() {
 async fn redis_cli_and_redis_benchmark_work_unchanged() {
     let cli = tools::pinned("redis-cli");
     let benchmark = tools::pinned("redis-benchmark");
-    let cluster = start(one_node()).await;
+    let cluster = start(Cluster::single_node()).await;
     let address = address(&cluster, 1);
     let (_, port) = address.rsplit_once(':').expect("host:port");
     let call = async |program: &Path, arguments: &str, stdin: Stdio| {
@@ -302,7 +302,7 @@ async fn client_libraries_work_unchanged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_names_a_hot_shard_and_shows_its_busiest_key_only_to_admins() {
-    let cluster = start(one_node().secure()).await;
+    let cluster = start(Cluster::single_node().secure()).await;
     let token = secure::add_user(&cluster.client().await, "monitor", Vec::new()).await;
     let mut command = Command::from(command_with_pdeathsig(&tools::pinned("python")));
     command.args([file("hot_key.py"), address(&cluster, 1)]).arg(cluster.certs_dir());

@@ -31,14 +31,9 @@ use tokio_rustls::TlsConnector;
 /// The number of shards of the clusters that [`start`] returns.
 const SHARDS: u32 = 4;
 
-/// Returns the options of the cheapest cluster: a single node.
-fn one_node() -> ClusterBuilder {
-    Cluster::builder().nodes(1).controllers(1)
-}
-
-/// Like [`one_node`], with 1 GiB. A request may then use 104,857 keys, and write 42,949,672 bytes.
+/// A single node with 1 GiB. A request may then use 104,857 keys, and write 42,949,672 bytes.
 fn one_small_node() -> ClusterBuilder {
-    one_node().setting("memory_limit_bytes", 1 << 30)
+    Cluster::single_node().setting("memory_limit_bytes", 1 << 30)
 }
 
 /// Starts a cluster that serves the Redis protocol. Two groups, each with a replica on every node, share the

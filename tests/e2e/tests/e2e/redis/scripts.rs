@@ -5,7 +5,7 @@ use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, secure};
 use futures::future::join_all;
 
-use super::{Connection, encode, one_node, one_small_node, start};
+use super::{Connection, encode, one_small_node, start};
 
 const WRITE_AND_SPIN: &str = "redis.call('set', KEYS[1], 'lost') while true do pcall(math.abs, 1) end";
 
@@ -123,7 +123,7 @@ async fn stopped_script_writes_nothing_and_a_failed_one_keeps_its_earlier_writes
 
 #[tokio::test(flavor = "multi_thread")]
 async fn script_has_its_callers_permissions_and_only_its_user_or_an_admin_kills_it() {
-    let cluster = start(one_node().secure()).await;
+    let cluster = start(Cluster::single_node().secure()).await;
     let admin = cluster.client().await;
     let log_in = async |name, extra: Option<Permission>| {
         let mut grants = vec![Grant::new(Permission::Read, "a/"), Grant::new(Permission::Write, "a/")];
@@ -174,7 +174,7 @@ async fn script_has_its_callers_permissions_and_only_its_user_or_an_admin_kills_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forwarded_script_has_its_callers_permissions() {
-    let cluster = start(one_node().nodes(2).secure().http()).await;
+    let cluster = start(Cluster::builder().nodes(2).controllers(1).secure().http()).await;
     let grants = [Permission::Read, Permission::Write].map(|permission| Grant::new(permission, "a/"));
     let grants = grants.into_iter().chain([Grant::new(Permission::Script, "")]).collect();
     let token = secure::add_user(&cluster.client().await, "ada", grants).await;

@@ -6,8 +6,7 @@ use flotilla_e2e::cluster::{Cluster, secure};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cli_counts_changes_ttls_and_repeats_a_write_once_across_a_restart() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(2).start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1])]).await;
+    let (cluster, _) = Cluster::single_node().shards(2).start_with_groups(&[(1, &[1])]).await;
     let run = async |line: &str| cluster.flotilla(&line.split(' ').collect::<Vec<_>>()).await;
     let prints = async |line: &str, expected: &str| {
         assert_eq!(run(line).await.expect(0, &[]).stdout.trim_end(), expected, "{line}");
@@ -48,7 +47,7 @@ async fn cli_counts_changes_ttls_and_repeats_a_write_once_across_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn user_cannot_reach_the_idempotency_key_of_another() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(2).secure().start().await;
+    let cluster = Cluster::single_node().shards(2).secure().start().await;
     let root = cluster.client().await;
     cluster.join(&root, &[(1, &[1])]).await;
     let grants = vec![Grant::new(Permission::Read, "n"), Grant::new(Permission::Write, "n")];

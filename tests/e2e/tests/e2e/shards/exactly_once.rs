@@ -31,8 +31,7 @@ async fn retry_applies_once_across_failover_move_snapshot_and_restart() {
     let client = cluster.client().await;
     cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
     let shard = shard_of_key(KEY.as_bytes(), SHARDS).get();
-    cluster.move_no_wait(&client, shard, 1).await;
-    cluster.wait_settled(&client).await;
+    cluster.move_shard(&client, shard, 1).await;
     let write = append(write_id(77, 1), KEY, "once");
     let first = cluster.command(&[1, 2], &write).await;
     assert_eq!(first.code(), Code::Ok, "{first:?}");
@@ -45,8 +44,7 @@ async fn retry_applies_once_across_failover_move_snapshot_and_restart() {
     cluster.restart(&[leader]);
 
     for gid in [2, 1] {
-        cluster.move_no_wait(&client, shard, gid).await;
-        cluster.wait_settled(&client).await;
+        cluster.move_shard(&client, shard, gid).await;
         assert_retry_deduplicated(&cluster, &write, &first, &format!("after the shard moved to group {gid}"))
             .await;
     }

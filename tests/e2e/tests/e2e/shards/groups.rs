@@ -44,9 +44,8 @@ async fn each_group_serves_only_its_own_shards() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_follows_joins_and_leaves() {
-    let cluster = Cluster::builder().nodes(6).shards(SHARDS).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, OTHER_NODES)]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(6).shards(SHARDS).start_with_groups(&[(1, OTHER_NODES)]).await;
     let first = make_rows("first-", 500, 100);
     put_all(&client, &first).await;
     cluster.join(&client, &[(2, CONTROLLER_NODES)]).await;
@@ -64,9 +63,8 @@ async fn data_follows_joins_and_leaves() {
 #[tokio::test(flavor = "multi_thread")]
 async fn data_survives_frequent_snapshots_and_restart() {
     let _permit = limiter::acquire(Weight::Medium).await;
-    let cluster = Cluster::builder().shards(SHARDS).tiny_snapshots().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, CONTROLLER_NODES)]).await;
+    let (cluster, client) =
+        Cluster::builder().shards(SHARDS).tiny_snapshots().start_with_groups(&[(1, CONTROLLER_NODES)]).await;
     let data = make_rows("row-", 600, 50);
     for (key, value) in data.iter().take(100) {
         // Sequential writes get one log entry each, which triggers many snapshots.

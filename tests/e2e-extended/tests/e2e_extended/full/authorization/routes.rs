@@ -13,7 +13,6 @@ use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_server::auth::Level;
 use flotilla_server::auth::table::rpc_level;
 use flotilla_test_support::rpc_methods::methods;
-use rustix::process::{Resource, Rlimit, prlimit};
 use tonic::codegen::{Service, http};
 use tonic::{Code, Status};
 
@@ -165,8 +164,7 @@ async fn status_shows_the_text_of_an_error_only_to_admins() {
     let user = fixture.add_user("user", &[Permission::Read, Permission::Write], "").await;
     let admin = fixture.add_user("admin", &[Permission::Admin], "").await;
     cluster.join(root, &[(2, &[2])]).await;
-    cluster.move_no_wait(root, 0, 2).await;
-    cluster.wait_settled(root).await;
+    cluster.move_shard(root, 0, 2).await;
     // Group 1 now fails to pull the shard back.
     cluster.kill9(&[2]);
     cluster.leave_no_wait(root, &[2]).await;
@@ -194,9 +192,7 @@ async fn anonymous_connections_neither_keep_a_client_out_nor_displace_one() {
     let mut controller = ShardCtrlerServiceClient::new(fixture.service(Some(&token)));
     let mut watch =
         controller.watch_config(WatchConfigRequest::default()).await.expect("a stream").into_inner();
-    let limit = Rlimit { current: Some(OPEN_FILES), maximum: Some(OPEN_FILES) };
-    let pid = fixture.cluster.node(1).pid().expect("the node is running");
-    prlimit(Some(pid), Resource::Nofile, limit).expect("a limit can be lowered");
+    fixture.cluster.node(1).limit_open_files(OPEN_FILES);
 
     // The port takes a third of the limit. Neither a public nor a denied call makes a connection safe.
     let mut held = Vec::new();

@@ -56,9 +56,7 @@ async fn unread_gets(fixture: &AttackFixture, client: &Client) {
         for _ in 0..4 {
             let mut connection = RawConnection::handshake(&fixture.target, &NO_WINDOW).await;
             for stream in (1..).step_by(2).take(streams) {
-                connection
-                    .send_request(stream, &headers, &h2::valid_grpc_message(&body), h2::AfterBody::EndStream)
-                    .await;
+                connection.call(stream, &headers, &body).await;
             }
             open.push(connection);
         }

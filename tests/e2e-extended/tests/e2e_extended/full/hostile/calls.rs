@@ -80,14 +80,7 @@ async fn wrong_content_types(address: &str) {
     ];
     for kind in types {
         let mut connection = RawConnection::handshake(address, &[]).await;
-        connection
-            .send_request(
-                1,
-                &h2::grpc_headers(COMMAND_PATH, &[("content-type", kind)]),
-                &h2::valid_grpc_message(b"{}"),
-                h2::AfterBody::EndStream,
-            )
-            .await;
+        connection.call(1, &h2::grpc_headers(COMMAND_PATH, &[("content-type", kind)]), b"{}").await;
         connection.drain(IDLE_TIMEOUT).await;
     }
     let fields: [&[(&str, &str)]; 5] = [
@@ -99,14 +92,7 @@ async fn wrong_content_types(address: &str) {
     ];
     for extra_headers in fields {
         let mut connection = RawConnection::handshake(address, &[]).await;
-        connection
-            .send_request(
-                1,
-                &h2::grpc_headers(COMMAND_PATH, extra_headers),
-                &h2::valid_grpc_message(b""),
-                h2::AfterBody::EndStream,
-            )
-            .await;
+        connection.call(1, &h2::grpc_headers(COMMAND_PATH, extra_headers), b"").await;
         connection.drain(IDLE_TIMEOUT).await;
     }
 }
@@ -128,14 +114,7 @@ async fn unknown_methods(address: &str) {
         format!("/{}/Command", "s".repeat(8_000)),
     ];
     for (path, stream) in paths.iter().zip((1..).step_by(2)) {
-        connection
-            .send_request(
-                stream,
-                &h2::grpc_headers(path, &[]),
-                &h2::valid_grpc_message(b""),
-                h2::AfterBody::EndStream,
-            )
-            .await;
+        connection.call(stream, &h2::grpc_headers(path, &[]), b"").await;
     }
     let received_bytes = connection.read_response(IDLE_TIMEOUT).await;
     assert!(received_bytes > 0, "no response to unknown methods");
@@ -201,14 +180,7 @@ async fn bogus_load_reports(address: &str) {
         for (gid, stream) in (gid..gid + 4).zip((1..).step_by(2)) {
             let groups = vec![GroupLoadReport { gid, incarnation: 1, shards: shards.clone() }];
             let report = ReportLoadsRequest { groups };
-            connection
-                .send_request(
-                    stream,
-                    &headers,
-                    &h2::valid_grpc_message(&report.to_bytes()),
-                    h2::AfterBody::EndStream,
-                )
-                .await;
+            connection.call(stream, &headers, &report.to_bytes()).await;
         }
         let received_bytes = connection.read_response(IDLE_TIMEOUT).await;
         assert!(received_bytes > 0, "no request got a response");

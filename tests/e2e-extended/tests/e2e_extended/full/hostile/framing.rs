@@ -136,15 +136,7 @@ async fn huge_headers(address: &str) {
     let huge = "x".repeat(15_000);
     for nth in 0..200u32 {
         let fields = [("x-huge", &huge[..])];
-        if !connection
-            .send_request(
-                1 + 2 * nth,
-                &h2::grpc_headers(STATUS_PATH, &fields),
-                &h2::valid_grpc_message(&[]),
-                h2::AfterBody::EndStream,
-            )
-            .await
-        {
+        if !connection.call(1 + 2 * nth, &h2::grpc_headers(STATUS_PATH, &fields), &[]).await {
             return;
         }
     }

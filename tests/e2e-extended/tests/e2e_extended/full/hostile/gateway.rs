@@ -37,9 +37,7 @@ async fn unread_gets_scans_and_watches_through_the_gateway_take_bounded_memory_a
             let address = &fixture.cluster.node(follower).spec().listen;
             let mut connection = RawConnection::handshake(address, &NO_WINDOW).await;
             for stream in (1..).step_by(2).take(1000) {
-                connection
-                    .send_request(stream, &headers, &h2::valid_grpc_message(&body), h2::AfterBody::EndStream)
-                    .await;
+                connection.call(stream, &headers, &body).await;
             }
             open.push(connection);
         }

@@ -8,7 +8,6 @@ use flotilla_e2e::migration_fixture::{
     CREDENTIALS, MigrationFixture, SLOW_ARGS, TIMEOUT, TestStore, is_frozen,
 };
 use flotilla_e2e::migration_store::{MigrationStore, TOKEN};
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::freeze_v1::FreezeRequest;
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
@@ -36,7 +35,7 @@ async fn freeze_timeout_without_quorum_thaws_all_groups() {
     let fixture = MigrationFixture { store, cluster };
     fixture.cluster.kill9(&[4, 5]);
     fixture.start("silent", &["--skip-preflight", "--freeze-timeout=2000ms"]).await;
-    let final_status = fixture.wait_status("failed", |status| status["state"] == "error").await;
+    let final_status = fixture.wait_state("error").await;
     assert_eq!(final_status["error"]["code"], "freeze_timeout", "{final_status}");
     assert!(
         final_status["error"]["message"].as_str().unwrap_or_default().contains("groups 2 "),
@@ -106,19 +105,14 @@ async fn forced_forget_succeeds_with_a_dead_node() {
 async fn manual_thaw_fails_the_migration() {
     let fixture = MigrationFixture::new().await;
     fixture.start("thawed", &["--freeze-until=dumped", "--dump-bytes-per-second=1000000"]).await;
-    let status = fixture.wait_status("dump", |status| status["state"] == "dump").await;
+    let status = fixture.wait_state("dump").await;
     let freeze = status["freeze"]["id"].as_u64().expect("a freeze");
     let leader = fixture.cluster.wait_leader(1).await;
     let service = fixture.cluster.peer_service(leader);
     let request = FreezeRequest { gid: 1, step: Some(Step::Thaw(Thaw { freeze, now_ms: 0 })) };
     let response = FreezeServiceClient::new(service).step(request).await.expect("a response").into_inner();
     assert_eq!(response.code(), Code::Ok, "{response:?}");
-    let final_status = fixture.wait_finished().await;
-    assert_eq!(
-        (&final_status["state"], &final_status["error"]["code"]),
-        (&"error".into(), &"freeze_broken".into()),
-        "{final_status}"
-    );
+    fixture.wait_failed("freeze_broken").await;
     fixture.wait_writable().await;
     fixture.assert_cleaned_up("thawed").await;
     let url = fixture.store.url("thawed");
@@ -134,12 +128,7 @@ async fn job_holds_the_migration_lock() {
     let ttl = Duration::from_secs(60);
     let held = admin.lock_migrations("an operator", ttl, Duration::ZERO).await.expect("the lock is free");
     fixture.start("locked", &[]).await;
-    let final_status = fixture.wait_finished().await;
-    assert_eq!(
-        (&final_status["state"], &final_status["error"]["code"]),
-        (&"error".into(), &"locked".into()),
-        "{final_status}"
-    );
+    let final_status = fixture.wait_failed("locked").await;
     assert!(
         final_status["error"]["message"].as_str().unwrap_or_default().contains("an operator"),
         "{final_status}"
@@ -171,10 +160,7 @@ async fn secrets_never_appear_in_responses_or_logs() {
     let final_status = fixture.wait_finished().await;
     assert_eq!(final_status["state"], "done", "{final_status}");
     for node in fixture.cluster.nodes() {
-        let address = fixture.cluster.node(node).spec().listen.clone();
-        let service =
-            fixture.cluster.env().network.connect(&address, ConnectionClass::Client).expect("an address");
-        let mut grpc = MigrationServiceClient::new(service);
+        let mut grpc = MigrationServiceClient::new(fixture.cluster.service(node));
         let get = GetRequest { id: 0, stale: true };
         output += &format!("{:?}", grpc.get(get).await.expect("a response"));
         let list = ListRequest { stale: true, ..ListRequest::default() };
@@ -194,7 +180,7 @@ async fn secrets_never_appear_in_responses_or_logs() {
     assert!(output.contains(&store.url) && output.contains("timeline"), "{output}");
     for secret in [ACCESS_KEY, SECRET_KEY, "X-Amz-Signature", "X-Amz-Credential", TOKEN] {
         assert!(!output.contains(secret), "{secret} is in a response");
-        assert!(!fixture.logs().contains(secret), "{secret} is in a log");
+        assert!(!fixture.cluster.logs().contains(secret), "{secret} is in a log");
         assert!(!store.log().contains(secret), "{secret} is in the store's log");
     }
 }

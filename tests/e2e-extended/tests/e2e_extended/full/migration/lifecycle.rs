@@ -37,12 +37,7 @@ async fn migration_fails_if_an_uploaded_object_is_missing() {
         deleted += 1;
     }
     assert!(deleted > 1, "expected at least the plan and one file");
-    let final_status = fixture.wait_finished().await;
-    assert_eq!(
-        (&final_status["state"], &final_status["error"]["code"]),
-        (&"error".into(), &"object_missing".into()),
-        "{final_status}"
-    );
+    fixture.wait_failed("object_missing").await;
     assert!(!target.has_manifest().await.expect("the store responds"));
 }
 

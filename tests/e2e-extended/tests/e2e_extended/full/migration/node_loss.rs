@@ -43,7 +43,7 @@ async fn migration_fails_when_all_nodes_of_a_group_die() {
         );
         fixture.cluster.kill9(&[4, 5]);
         let started = Instant::now();
-        let final_status = fixture.wait_status("failed", |status| status["state"] == "error").await;
+        let final_status = fixture.wait_state("error").await;
         assert_eq!(final_status["error"]["code"], "node_lost", "{final_status}");
         assert_eq!(
             (&final_status["error"]["phase"], &final_status["error"]["retryable"]),
@@ -74,7 +74,7 @@ async fn drain_waits_for_pending_uploads() {
     fixture
         .start("drained", &["--freeze-until=dumped", "--codec=none", "--upload-bytes-per-second=20000"])
         .await;
-    let observed = fixture.wait_status("upload", |status| status["state"] == "upload").await;
+    let observed = fixture.wait_state("upload").await;
     let node = observed["groups"][0]["node"].to_string();
     fixture.cluster.flotilla(&["ctl", "drain", &node]).await.expect(0, &["is being drained"]);
     let reason = format!("group 1 stays on node {node} while migration {} needs it", observed["id"]);

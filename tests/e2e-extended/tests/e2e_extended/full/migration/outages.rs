@@ -3,7 +3,6 @@
 use flotilla_e2e::cluster::binary::run_with_env;
 use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_e2e::migration_fixture::{MigrationFixture, TIMEOUT, TestStore};
-use flotilla_e2e::proxy::{LinkFaults, Proxy};
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 use serde_json::Value;
 
@@ -16,10 +15,9 @@ async fn start_fixture(store: TestStore, env_vars: &[(&str, &str)]) -> Migration
 
 /// Starts a slow dump, then makes the object store unreachable.
 async fn start_and_disconnect_store(fixture: &MigrationFixture, prefix: &str, extra_args: &[&str]) {
-    let proxy = Proxy::start(fixture.store.address(), LinkFaults::default()).await;
-    fixture.store.write_credentials("keys", SECRET_KEY, &proxy.address());
+    let proxy = fixture.store.start_proxy().await;
     fixture.start(prefix, &[&["--dump-bytes-per-second=1000000"], extra_args].concat()).await;
-    fixture.wait_status("dump", |status| status["state"] == "dump").await;
+    fixture.wait_state("dump").await;
     drop(proxy);
 }
 
@@ -96,7 +94,7 @@ async fn migration_succeeds_with_env_credentials_and_one_node_down() {
         .expect(0, &["done, 100 %", "cleanup pending: delete local files on node 3"]);
     let args = ["backup", "verify", &url, "--deep"];
     run_with_env(&args, std::process::Stdio::null(), &credentials).await.expect(0, &["every byte was read"]);
-    assert!(!fixture.logs().contains(SECRET_KEY));
+    assert!(!fixture.cluster.logs().contains(SECRET_KEY));
 
     let status = fixture.status().await;
     let number = |value: &Value| value.as_f64().filter(|number| *number > 0.0).expect("a positive number");

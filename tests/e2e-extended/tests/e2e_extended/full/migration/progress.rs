@@ -2,8 +2,6 @@
 
 use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_e2e::migration_fixture::{MigrationFixture, TIMEOUT, TestStore};
-use flotilla_e2e::proxy::{LinkFaults, Proxy};
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{JobState, WatchRequest};
 use flotilla_test_support::seaweed::SECRET_KEY;
@@ -24,8 +22,7 @@ async fn wait_metric_positive(fixture: &MigrationFixture, name: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_and_metrics_track_an_upload_until_cancelled() {
     let store = TestStore::in_memory().await;
-    let proxy = Proxy::start(store.address(), LinkFaults::default()).await;
-    store.write_credentials("keys", SECRET_KEY, &proxy.address());
+    let proxy = store.start_proxy().await;
     let fixture =
         MigrationFixture::with_cluster(store, Cluster::builder().shards(2).http(), &[(1, &[1]), (2, &[2])])
             .await;
@@ -39,12 +36,7 @@ async fn watch_and_metrics_track_an_upload_until_cancelled() {
     assert!(fixture.cluster.metric(1, "replica_frozen_seconds{gid=\"1\"}").await > 0.0);
 
     // Node 1 is uploading, so it already knows about the job.
-    let service = fixture
-        .cluster
-        .env()
-        .network
-        .connect(&fixture.cluster.node(1).spec().listen, ConnectionClass::Client);
-    let mut grpc = MigrationServiceClient::new(service.expect("an address"));
+    let mut grpc = MigrationServiceClient::new(fixture.cluster.service(1));
     let mut stream = grpc.watch(WatchRequest { id: 0 }).await.expect("the watch starts").into_inner();
     let first = stream.message().await.expect("an update").expect("there is a migration");
     assert!(!first.workers.is_empty(), "{first:?}");

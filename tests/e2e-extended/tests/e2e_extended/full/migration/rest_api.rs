@@ -45,7 +45,7 @@ async fn any_node_starts_and_cancels_via_rest() {
         (api.group2_node, "upload", "--dump-bytes-per-second=1000000"),
     ] {
         api.fixture.start(state, &[LONG_FREEZE_ARGS, &[dump_limit]].concat()).await;
-        api.fixture.wait_status(state, |status| status["state"] == state).await;
+        api.fixture.wait_state(state).await;
         api.wait_parts_in_flight(if state == "upload" { Gauge::Nonzero } else { Gauge::Zero }).await;
         api.cancel(node, state).await;
         assert_eq!(api.fixture.wait_finished().await["paused"], false);

@@ -8,7 +8,6 @@ use flotilla_e2e::cluster::eventually;
 use flotilla_e2e::migration_fixture::{
     FAST_ARGS, FIVE_GROUPS, MigrationFixture, THREE_GROUPS, TIMEOUT, TestStore,
 };
-use flotilla_e2e::proxy::{LinkFaults, Proxy};
 use flotilla_test_support::seaweed::SECRET_KEY;
 use serde_json::Value;
 
@@ -59,9 +58,8 @@ async fn restore_into_more_groups_is_atomic_despite_a_crash() {
     let source = store.manifest("three").await["cluster"].clone();
     // Stall the download midway until a read has been refused and the node has been killed, so that the test
     // does not depend on timing.
-    let proxy = Proxy::start(store.address(), LinkFaults::default()).await;
+    let proxy = store.start_proxy().await;
     proxy.hold_responses_after(KEYS * 250);
-    store.write_credentials("keys", SECRET_KEY, &proxy.address());
     let refused = AtomicBool::new(false);
     let fixture = MigrationFixture::empty(store, 11, FIVE_GROUPS).await;
     let stop = AtomicBool::new(false);
@@ -73,7 +71,7 @@ async fn restore_into_more_groups_is_atomic_despite_a_crash() {
     let restoring = async {
         let killing = async {
             let started = Instant::now();
-            while !refused.load(Ordering::Relaxed) || !fixture.logs().contains("restore started") {
+            while !refused.load(Ordering::Relaxed) || !fixture.cluster.logs().contains("restore started") {
                 assert!(started.elapsed() < TIMEOUT, "the restore does not begin");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -106,9 +104,8 @@ async fn restore_into_more_groups_is_atomic_despite_a_crash() {
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_driver_takes_over_files_of_a_paused_node() {
     let (store, exported) = create_dump("silent").await;
-    let proxy = Proxy::start(store.address(), LinkFaults::default()).await;
+    let proxy = store.start_proxy().await;
     proxy.hold_responses_after(KEYS * 10);
-    store.write_credentials("keys", SECRET_KEY, &proxy.address());
     // Node 1 drives, and only node 2 can lead.
     let fixture = MigrationFixture::empty(store, 8, &[(1, &[2])]).await;
     let pausing = async {
@@ -131,7 +128,7 @@ async fn restore_driver_takes_over_files_of_a_paused_node() {
 /// Returns the number of files that group leaders read, from the log line of the published (completed)
 /// restore.
 fn files_read_by_leaders(fixture: &MigrationFixture) -> u32 {
-    let logs = fixture.logs();
+    let logs = fixture.cluster.logs();
     let (_, rest) = logs.split_once("files_read_by_leaders=").expect("a restore was published");
     rest.split_whitespace().next().and_then(|count| count.parse().ok()).expect("a number")
 }
@@ -202,13 +199,13 @@ async fn corrupt_dump_is_rejected_and_cluster_stays_empty() {
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_restore_is_reported_and_can_be_abandoned() {
     let (store, exported) = create_dump("open").await;
-    let proxy = Proxy::start(store.address(), LinkFaults::default()).await;
+    let proxy = store.start_proxy().await;
     proxy.hold_responses_after(KEYS * 250);
-    store.write_credentials("keys", SECRET_KEY, &proxy.address());
     let fixture = MigrationFixture::empty(store, 4, &[(1, &[1, 2, 3])]).await;
     let disconnecting = async {
-        let check_started =
-            async || fixture.logs().contains("restore started").then_some(()).ok_or("not yet".to_owned());
+        let check_started = async || {
+            fixture.cluster.logs().contains("restore started").then_some(()).ok_or("not yet".to_owned())
+        };
         eventually("the restore begins", TIMEOUT, check_started).await;
         drop(proxy);
     };

@@ -7,11 +7,8 @@ use std::path::Path;
 
 use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_e2e::migration_fixture::{MigrationFixture, TIMEOUT, TestStore};
-use flotilla_e2e::proxy::{LinkFaults, Proxy};
-use flotilla_env::net::ConnectionClass;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{FileMeta, FilesRequest};
-use flotilla_test_support::seaweed::SECRET_KEY;
 use serde_json::Value;
 
 /// The job's owner and the uploading node die together. Only the part that was in flight is sent again.
@@ -20,9 +17,8 @@ async fn resumed_upload_via_migration_store_skips_completed_parts() {
     const PART_BYTES: u64 = 5 << 20;
     let store = TestStore::in_memory().await;
     // The proxy counts bytes, and holds back the third part, so that the kill cannot come too late.
-    let proxy = Proxy::start(store.address(), LinkFaults::default()).await;
+    let proxy = store.start_proxy().await;
     proxy.hold_requests_after(2 * PART_BYTES + PART_BYTES / 2);
-    store.write_credentials("keys", SECRET_KEY, &proxy.address());
     // One shard, one file, five parts.
     let cluster = Cluster::builder().shards(1).tiny_ssts().http();
     let store = store.behind_migration_store().encrypted();
@@ -60,9 +56,7 @@ async fn resumed_upload_via_migration_store_skips_completed_parts() {
 /// Returns the dumped files of group 1 by index, each with its metadata and the number of the assignment that
 /// last dumped it.
 async fn dumped_files(fixture: &MigrationFixture, node: u64, id: u64) -> BTreeMap<u32, (FileMeta, u32)> {
-    let address = &fixture.cluster.node(node).spec().listen;
-    let service =
-        fixture.cluster.env().network.connect(address, ConnectionClass::Client).expect("an address");
+    let service = fixture.cluster.service(node);
     let request = FilesRequest { id, from: 0, limit: 0, stale: true };
     let response = MigrationServiceClient::new(service).files(request).await.expect("a response");
     let group_files = response.into_inner().files.into_iter().filter(|file| file.gid == 1);
@@ -149,11 +143,10 @@ async fn corrupt_local_files_are_dumped_again() {
     let fixture = MigrationFixture::new().await;
     // No file of 1 MB gets past the proxy, so a worker reads at most two of its four files until the proxy
     // is healed. Corrupting a file that is already in memory has no effect.
-    let proxy = Proxy::start(fixture.store.address(), LinkFaults::default()).await;
+    let proxy = fixture.store.start_proxy().await;
     proxy.hold_requests_after(500_000);
-    fixture.store.write_credentials("keys", SECRET_KEY, &proxy.address());
     fixture.start("corrupt", &["--codec=none", "--parallel-parts=1"]).await;
-    fixture.wait_status("upload", |status| status["state"] == "upload").await;
+    fixture.wait_state("upload").await;
     let mut corrupted = 0;
     for node in fixture.cluster.nodes() {
         // A node that dumped nothing has no such directory.
@@ -169,7 +162,7 @@ async fn corrupt_local_files_are_dumped_again() {
     let final_status = fixture.wait_finished().await;
     assert_eq!(final_status["state"], "done", "{final_status}");
     assert!(
-        fixture.logs().contains("local dump file is corrupt"),
+        fixture.cluster.logs().contains("local dump file is corrupt"),
         "no node detected the {corrupted} corrupt files"
     );
     fixture.verify("corrupt").await;

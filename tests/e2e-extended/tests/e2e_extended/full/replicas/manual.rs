@@ -34,9 +34,8 @@ pub async fn wait_group_on_nodes(cluster: &Cluster, gid: u64, nodes: &[u64]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_are_added_and_removed_under_load() {
-    let cluster = Cluster::builder().nodes(5).shards(4).tiny_snapshots().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(5).shards(4).tiny_snapshots().start_with_groups(&[(1, &[1, 2, 3])]).await;
     let data = make_rows("row-", 300, 50);
     put_all(&client, &data).await;
     let appenders = Appenders::start(&cluster, 3).await;
@@ -139,9 +138,8 @@ async fn snapshot_transfer_respects_rate_limit() {
     const BYTES_PER_SECOND: usize = 600_000;
     // The rate limiter does not wait after the last chunk.
     const CHUNK_BYTES: usize = 512 * 1024;
-    let cluster = Cluster::builder().nodes(4).shards(2).tiny_snapshots().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(4).shards(2).tiny_snapshots().start_with_groups(&[(1, &[1, 2, 3])]).await;
     let limit = format!("snapshot-bytes-per-second={BYTES_PER_SECOND}");
     cluster.flotilla(&["ctl", "settings", &limit]).await.expect(0, &[]);
     fill_and_purge_log(&cluster, &client).await;
@@ -174,9 +172,7 @@ async fn reported_leaders(cluster: &Cluster, gid: u64) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_transfers_to_the_requested_node() {
-    let cluster = Cluster::builder().shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let (cluster, client) = Cluster::builder().shards(2).start_with_groups(&[(1, &[1, 2, 3])]).await;
     let appenders = Appenders::start(&cluster, 2).await;
     for gid in [1, 0] {
         for node in cluster.view().await.followers(gid) {

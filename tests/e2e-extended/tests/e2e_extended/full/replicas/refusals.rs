@@ -9,9 +9,8 @@ use flotilla_proto::ctrl_v1::Move;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_replica_changes_are_refused_with_a_remedy() {
-    let cluster = Cluster::builder().nodes(4).shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1])]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(4).shards(2).start_with_groups(&[(1, &[1, 2, 3]), (2, &[1])]).await;
     let config = cluster.config(&client).await.num;
     // The registry learns that a group has settled (finished its shard moves) only from the group's next
     // report.
@@ -58,9 +57,8 @@ async fn invalid_replica_changes_are_refused_with_a_remedy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_that_would_lose_quorum_are_refused() {
-    let cluster = Cluster::builder().nodes(4).shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[2, 3, 4]), (2, &[4])]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(4).shards(2).start_with_groups(&[(1, &[2, 3, 4]), (2, &[4])]).await;
     let config = cluster.config(&client).await;
     let shard = shards_of(&config, 1)[0];
     cluster.kill9(&[4]);
@@ -121,18 +119,16 @@ async fn wait_missed_heartbeats(client: &Client, node: u64) {
 /// Starts group 1 on nodes 1 to 3 and group 2 on nodes 3 to 5. Also returns a shard of group 1, formatted as
 /// a CLI argument.
 async fn start_two_groups() -> (Cluster, Client, String) {
-    let cluster = Cluster::builder().nodes(5).shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[3, 4, 5])]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(5).shards(2).start_with_groups(&[(1, &[1, 2, 3]), (2, &[3, 4, 5])]).await;
     let shard = shards_of(&cluster.config(&client).await, 1)[0].to_string();
     (cluster, client, shard)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn join_that_assigns_shards_to_a_dead_group_is_refused() {
-    let cluster = Cluster::builder().nodes(4).shards(3).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[4])]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(4).shards(3).start_with_groups(&[(1, &[1, 2, 3]), (2, &[4])]).await;
     for shard in shards_of(&cluster.config(&client).await, 2) {
         cluster.move_no_wait(&client, shard, 1).await;
     }

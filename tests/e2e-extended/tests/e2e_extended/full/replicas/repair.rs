@@ -16,9 +16,8 @@ const LOST_AFTER: &str = "8s";
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_node_is_replaced_and_rejoins_empty() {
     let builder = Cluster::builder().nodes(5).shards(4).cluster_setting("node-lost-after", LOST_AFTER);
-    let cluster = builder.zones(&["a", "b", "c", "", "a"]).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 4]), (2, &[2, 3, 4])]).await;
+    let (cluster, client) =
+        builder.zones(&["a", "b", "c", "", "a"]).start_with_groups(&[(1, &[1, 2, 4]), (2, &[2, 3, 4])]).await;
     let appenders = Appenders::start(&cluster, 3).await;
     appenders.wait_for_acks(20).await;
     cluster.kill9(&[4]);
@@ -69,9 +68,7 @@ async fn corrupt_replica(cluster: &Cluster, gid: u64, node: u64) -> PathBuf {
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_replica_on_live_node_is_replaced() {
     let builder = Cluster::builder().nodes(4).shards(4).cluster_setting("node-lost-after", LOST_AFTER);
-    let cluster = builder.start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
+    let (cluster, client) = builder.start_with_groups(&[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
     let appenders = Appenders::start(&cluster, 3).await;
     appenders.wait_for_acks(20).await;
     let replica_dir = corrupt_replica(&cluster, 1, 3).await;
@@ -93,9 +90,7 @@ async fn stopped_replica_on_live_node_is_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_controller_replica_is_replaced() {
     let builder = Cluster::builder().nodes(4).shards(2).cluster_setting("node-lost-after", LOST_AFTER);
-    let cluster = builder.start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 3, 4])]).await;
+    let (cluster, client) = builder.start_with_groups(&[(1, &[1, 3, 4])]).await;
     corrupt_replica(&cluster, 0, 3).await;
     wait_group_on_nodes(&cluster, 0, &[1, 2, 4]).await;
     // Without node 2, the controller needs its new replica for a quorum.
@@ -108,9 +103,7 @@ async fn stopped_controller_replica_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn orphaned_replica_directory_is_removed() {
-    let cluster = Cluster::builder().shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let (cluster, client) = Cluster::builder().shards(2).start_with_groups(&[(1, &[1, 2, 3])]).await;
     let group = cluster.registry(&client).await.group(1).cloned().expect("the group has joined");
     let replica_path =
         |member| cluster.node(3).data_dir().join(format!("data/g1-i{}-m{member}", group.incarnation));
@@ -158,9 +151,8 @@ async fn stopped_replica_without_spare_node_is_reported_and_can_be_recreated() {
 #[tokio::test(flavor = "multi_thread")]
 async fn heartbeating_but_unreachable_node_gets_no_replica() {
     let builder = Cluster::builder().nodes(5).shards(4).cluster_setting("node-lost-after", LOST_AFTER);
-    let cluster = builder.link_faults(LinkFaults::default()).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 4])]).await;
+    let (cluster, client) =
+        builder.link_faults(LinkFaults::default()).start_with_groups(&[(1, &[1, 2, 4])]).await;
     cluster.proxy(5).hold_responses_after(0);
     cluster.kill9(&[4]);
     // Node 5 hosts fewer replicas than node 3, and would be chosen if it were reachable.
@@ -186,9 +178,7 @@ async fn heartbeating_but_unreachable_node_gets_no_replica() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_node_is_replaced_during_a_replica_change() {
     let builder = Cluster::builder().nodes(5).shards(2).cluster_setting("node-lost-after", LOST_AFTER);
-    let cluster = builder.tiny_snapshots().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 4])]).await;
+    let (cluster, client) = builder.tiny_snapshots().start_with_groups(&[(1, &[1, 2, 4])]).await;
     fill_and_purge_log(&cluster, &client).await;
     // The wait per chunk is capped at 3 s, so at this rate a snapshot transfer takes half a minute.
     cluster.flotilla(&["ctl", "settings", "snapshot-bytes-per-second=1"]).await.expect(0, &[]);

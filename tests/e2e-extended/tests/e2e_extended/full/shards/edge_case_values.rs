@@ -15,9 +15,7 @@ use super::CONTROLLER_NODES;
 async fn concurrent_large_values_are_stored_intact() {
     const CLIENTS: usize = 64;
     let _permit = limiter::acquire(Weight::Heavy).await;
-    let cluster = Cluster::builder().shards(8).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, CONTROLLER_NODES)]).await;
+    let (cluster, client) = Cluster::builder().shards(8).start_with_groups(&[(1, CONTROLLER_NODES)]).await;
     let term = cluster.view().await.leader(1).map(|entry| entry.replica.term);
     let mut puts = JoinSet::new();
     for index in 0..CLIENTS {
@@ -46,9 +44,7 @@ async fn concurrent_large_values_are_stored_intact() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_requests_are_refused_naming_the_limit() {
-    let cluster = Cluster::builder().shards(1).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, CONTROLLER_NODES)]).await;
+    let (cluster, client) = Cluster::builder().shards(1).start_with_groups(&[(1, CONTROLLER_NODES)]).await;
     let key = |bytes: usize| Bytes::from(vec![b'k'; bytes]);
     let value = |bytes: usize| Bytes::from(vec![b'v'; bytes]);
     client.put(key(KEY_BYTES_MAX), value(VALUE_BYTES_MAX)).await.expect("exactly at both limits");

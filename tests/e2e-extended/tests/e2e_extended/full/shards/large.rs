@@ -99,8 +99,7 @@ async fn source_reclaims_disk_space_after_move() {
     for (from, to) in [(1, 2), (2, 1), (1, 2)] {
         // First make sure that the search finds the rows while they exist.
         wait_ssts(&cluster, from, &prefix, |size, found| found && size > BYTES * 3 / 4).await;
-        cluster.move_no_wait(&client, shard, to).await;
-        cluster.wait_settled(&client).await;
+        cluster.move_shard(&client, shard, to).await;
         // Only the group's own metadata remains.
         wait_ssts(&cluster, from, &prefix, |size, found| !found && size < BYTES / 100).await;
         // At most two copies: the live SSTs, and those of a snapshot taken before they were compacted. The
@@ -115,9 +114,8 @@ async fn source_reclaims_disk_space_after_move() {
 #[ignore = "long: run by make test-long"]
 async fn shard_with_a_million_keys_moves() {
     let _permit = limiter::acquire(Weight::Heavy).await;
-    let cluster = Cluster::builder().shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
+    let (cluster, client) =
+        Cluster::builder().shards(2).start_with_groups(&[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
     let shard = shards_of(&cluster.config(&client).await, 1)[0];
     let prefix = hashtag_for_shard(shard, 2);
     let data = random_rows(&prefix, 1_000_000, 8);

@@ -146,16 +146,13 @@ async fn request_seal(cluster: &Cluster, gid: u64, shard: u32, config: u64) -> G
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_move_requests_have_no_effect() {
-    let cluster = Cluster::builder().shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
+    let (cluster, client) =
+        Cluster::builder().shards(2).start_with_groups(&[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
     let shard = shards_of(&cluster.config(&client).await, 1)[0];
     let data = make_rows(&hashtag_for_shard(shard, 2), 50, 50);
     put_all(&client, &data).await;
-    let outbound_config = cluster.move_no_wait(&client, shard, 2).await;
-    cluster.wait_settled(&client).await;
-    let return_config = cluster.move_no_wait(&client, shard, 1).await;
-    cluster.wait_settled(&client).await;
+    let outbound_config = cluster.move_shard(&client, shard, 2).await;
+    let return_config = cluster.move_shard(&client, shard, 1).await;
 
     for _ in 0..2 {
         // Both moves have finished. Late requests for them get a reply that says so and have no effect.

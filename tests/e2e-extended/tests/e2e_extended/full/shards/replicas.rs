@@ -18,9 +18,8 @@ fn member_on(view: &ClusterView, gid: u64, node: u64) -> Option<(u64, bool)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_replica_rejoins_with_new_member_id() {
-    let cluster = Cluster::builder().nodes(5).shards(2).tiny_snapshots().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, ALL_NODES)]).await;
+    let (cluster, client) =
+        Cluster::builder().nodes(5).shards(2).tiny_snapshots().start_with_groups(&[(1, ALL_NODES)]).await;
     let data = make_rows("row-", 300, 50);
     put_all(&client, &data).await;
     for (key, value) in data.iter().take(60) {

@@ -8,9 +8,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 /// scanned ranges.
 #[tokio::test(flavor = "multi_thread")]
 async fn scan_is_exact_around_long_runs_of_deleted_keys() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(4).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1])]).await;
+    let (cluster, client) = Cluster::single_node().shards(4).start_with_groups(&[(1, &[1])]).await;
     let mut rows = make_rows("k", 3000, 10);
     put_all(&client, &rows).await;
     assert_scan(&client, "k", &rows).await;
@@ -32,9 +30,7 @@ async fn scan_is_exact_around_long_runs_of_deleted_keys() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scan_returns_large_values_from_more_shards_than_one_page_covers() {
-    let cluster = Cluster::builder().nodes(1).controllers(1).shards(16).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1])]).await;
+    let (cluster, client) = Cluster::single_node().shards(16).start_with_groups(&[(1, &[1])]).await;
     let mut rows = make_rows("large", 24, 700 << 10);
     rows.extend(make_rows("small", 200, 10));
     put_all(&client, &rows).await;

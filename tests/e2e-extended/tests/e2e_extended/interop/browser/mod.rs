@@ -25,12 +25,12 @@ async fn page_reports_a_killed_node_and_keeps_working_without_a_quorum() {
 
 #[tokio::test]
 async fn page_is_safe_from_hostile_data_and_usable_by_keyboard_on_any_screen() {
-    run_script("page.py", Cluster::builder().nodes(1).controllers(1).redis()).await;
+    run_script("page.py", Cluster::single_node().redis()).await;
 }
 
 #[tokio::test]
 async fn secure_cluster_asks_for_a_token_and_offers_actions_only_to_admins() {
-    run_script("secure.py", Cluster::builder().nodes(1).controllers(1).secure()).await;
+    run_script("secure.py", Cluster::single_node().secure()).await;
 }
 
 /// Runs `script` against a cluster with groups 1 and 2 on all nodes, and fails if the script does.

@@ -1,6 +1,7 @@
 //! Reads, writes, conditional requests and listings.
 
 use flotilla_e2e::cluster::limiter::Weight;
+use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use futures::future::join_all;
@@ -8,8 +9,6 @@ use serde_json::{Value, json};
 
 use super::curl::Curl;
 use super::start;
-
-const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 fn encode(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("%{byte:02x}")).collect::<Vec<_>>().concat()
@@ -192,7 +191,7 @@ async fn listing_returns_each_key_once_and_counters_and_ttls_work() {
     assert!(has_hours(field("POST /v1/keep-alive/n?ttl=1h", "ttl_ms").await, 5));
     curl.send("PUT /v1/ttl/n").await.expect(400);
     curl.send("PUT /v1/kv/n?ttl=1ms").await.expect(204);
-    eventually("the key expires", TIMEOUT, async || match curl.send("GET /v1/kv/n").await.status {
+    eventually("the key expires", WAIT_TIMEOUT, async || match curl.send("GET /v1/kv/n").await.status {
         404 => Ok(()),
         status => Err(format!("status {status}")),
     })
@@ -237,7 +236,7 @@ async fn write_with_an_idempotency_key_applies_once_on_any_node_and_after_an_out
 
     cluster.restart(&followers);
     cluster.wait_settled(&client).await;
-    eventually("the repeat succeeds", TIMEOUT, async || {
+    eventually("the repeat succeeds", WAIT_TIMEOUT, async || {
         tokio::net::TcpStream::connect(cluster.node(followers[0]).spec().http.as_ref().unwrap())
             .await
             .map_err(|error| error.to_string())?;

@@ -58,9 +58,9 @@ async fn retry_uploads_kept_files() {
     let fixture = MigrationFixture::with_store(TestStore::seaweed()).await;
     let store = &fixture.store;
     fixture.start("kept", &["--keep-files", "--dump-bytes-per-second=1000000"]).await;
-    fixture.wait_status("dump", |status| status["state"] == "dump").await;
+    fixture.wait_state("dump").await;
     store.write_credentials("keys", "another-secret", &store.address());
-    let first = fixture.wait_status("failed", |status| status["state"] == "error").await;
+    let first = fixture.wait_state("error").await;
     assert_eq!(first["files_kept"], true, "{first}");
     store.write_credentials("keys", SECRET_KEY, &store.address());
     fixture.wait_finished().await;
@@ -138,9 +138,9 @@ impl ErrorFixture {
         self.start(&self.unused_url, &credentials, &["--dump-bytes-per-second=1000000"])
             .await
             .expect(0, &["started"]);
-        self.fixture.wait_status("dump", |status| status["state"] == "dump").await;
+        self.fixture.wait_state("dump").await;
         store.write_credentials("rotated", "another-secret", &store.address());
-        let final_status = self.fixture.wait_status("failed", |status| status["state"] == "error").await;
+        let final_status = self.fixture.wait_state("error").await;
         let started = Instant::now();
         self.fixture.wait_writable().await;
         assert!(started.elapsed() < Duration::from_secs(5), "writes waited {:?}", started.elapsed());

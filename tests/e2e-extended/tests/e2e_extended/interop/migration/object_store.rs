@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_e2e::migration_fixture::{CREDENTIALS, MigrationFixture, TestStore, is_in_state};
-use flotilla_e2e::proxy::{LinkFaults, Proxy};
-use flotilla_test_support::seaweed::SECRET_KEY;
+use flotilla_e2e::migration_fixture::{MigrationFixture, TestStore, is_in_state};
 use serde_json::Value;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -12,9 +10,8 @@ async fn upload_survives_object_store_restart() {
     const BYTES_BEFORE_KILL: u64 = 5_000_000;
     let mut fixture = MigrationFixture::with_store(TestStore::seaweed()).await;
     // The proxy holds back the rest of the upload, so the kill cannot come too late.
-    let proxy = Proxy::start(fixture.store.address(), LinkFaults::default()).await;
+    let proxy = fixture.store.start_proxy().await;
     proxy.hold_requests_after(BYTES_BEFORE_KILL);
-    fixture.store.write_credentials(CREDENTIALS, SECRET_KEY, &proxy.address());
     // Each of the two workers has at most two unfinished files of 1 MB, so one file is complete by then.
     fixture.start("killed", &["--codec=none", "--parallel-parts=1"]).await;
     let is_held = |status: &Value| is_in_state(status, "upload") && proxy.bytes_sent() >= BYTES_BEFORE_KILL;

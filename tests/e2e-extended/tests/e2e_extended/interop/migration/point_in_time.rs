@@ -20,9 +20,8 @@ async fn wait_for_point(page: &HowTo, cluster: &Cluster) {
 async fn keys_deleted_by_mistake_are_restored_with_the_writes_of_a_bucket_outage() {
     let mut store = TestStore::seaweed();
     let mut page = HowTo::new(PAGE, &store, TIMEOUT);
-    let cluster = page.cluster().nodes(2).controllers(1).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1]), (2, &[2])]).await;
+    let (cluster, client) =
+        page.cluster().nodes(2).controllers(1).start_with_groups(&[(1, &[1]), (2, &[2])]).await;
     put_all(&client, &make_rows("orders/", 100, 100)).await;
     put_all(&client, &make_rows("customers/", 100, 100)).await;
     page.run(&cluster, "schedule").await.expect(0, &[]);

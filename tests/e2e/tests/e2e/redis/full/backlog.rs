@@ -7,7 +7,7 @@ use flotilla_e2e::cluster::limiter::Weight;
 use flotilla_e2e::cluster::{Cluster, secure};
 use flotilla_proto::ctrl_v1::access::{Grant, Permission};
 
-use crate::redis::{Connection, one_node, one_small_node, start};
+use crate::redis::{Connection, one_small_node, start};
 
 /// Like BullMQ's `drain`, this reads and deletes six keys that it does not declare for each job.
 const DRAIN: &str = "for _, id in ipairs(redis.call('lrange', KEYS[1], 0, -1)) do
@@ -54,7 +54,8 @@ async fn beside_writes(cluster: &Cluster, request: &[&str], write: &str) -> Stri
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backlog_is_cleaned_up_with_one_request_while_others_write() {
-    let cluster = start(one_node().weight(Weight::Medium).setting("memory_limit_bytes", 4_u64 << 30)).await;
+    let cluster =
+        start(Cluster::single_node().weight(Weight::Medium).setting("memory_limit_bytes", 4_u64 << 30)).await;
     let mut client = Connection::open(&cluster, 1).await;
 
     fill(

@@ -6,7 +6,7 @@ use flotilla_e2e::cluster::Cluster;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{sleep, timeout};
 
-use crate::redis::{Connection, encode, one_node, one_small_node, start};
+use crate::redis::{Connection, encode, one_small_node, start};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
@@ -177,7 +177,7 @@ async fn shutdown_loses_no_acknowledged_write(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_that_reads_late_gets_every_reply_or_one_clear_error() {
-    let cluster = start(one_node()).await;
+    let cluster = start(Cluster::single_node()).await;
     let large = "v".repeat(MIB);
     let echoed = "e".repeat(64 * KIB);
     assert_eq!(Connection::open(&cluster, 1).await.call(&["SET", "large", &large]).await, "+OK");
@@ -207,7 +207,7 @@ async fn client_that_reads_late_gets_every_reply_or_one_clear_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secure_port_refuses_plaintext_and_large_commands_before_authentication() {
-    let cluster = start(one_node().secure()).await;
+    let cluster = start(Cluster::single_node().secure()).await;
     let replies = replies_until_closed(Connection::open_with(&cluster, 1, None).await, b"PING\r\n").await;
     assert!(matches!(&replies[..], [reply] if reply.starts_with("-ERR") && reply.contains("rediss://")));
 

@@ -7,7 +7,7 @@ use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, secure};
 use flotilla_types::{GroupId, ShardId};
 
-use crate::redis::{Connection, SHARDS, address, encode, one_node, start};
+use crate::redis::{Connection, SHARDS, address, encode, start};
 
 /// Returns the bulk strings of a reply, none of which may contain a line break.
 fn strings(reply: &str) -> Vec<String> {
@@ -52,7 +52,7 @@ fn sorted(keys: &[&BTreeSet<String>]) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scan_keys_dbsize_and_flush_cover_all_shards_of_a_node_that_admits_it_does_not_fsync() {
-    let cluster = start(one_node().env_vars(&[("FLOTILLA_UNSAFE_NO_FSYNC", "true")])).await;
+    let cluster = start(Cluster::single_node().env_vars(&[("FLOTILLA_UNSAFE_NO_FSYNC", "true")])).await;
     let mut first = Connection::open(&cluster, 1).await;
     let mut second = Connection::open(&cluster, 1).await;
     assert_eq!(strings(&first.run("CONFIG GET APPENDF*").await), ["appendfsync", "no"]);
@@ -98,7 +98,7 @@ async fn scan_keys_dbsize_and_flush_cover_all_shards_of_a_node_that_admits_it_do
 
 #[tokio::test(flavor = "multi_thread")]
 async fn user_sees_only_its_keys_and_changes_of_its_rights_reach_an_open_connection() {
-    let cluster = start(one_node().secure()).await;
+    let cluster = start(Cluster::single_node().secure()).await;
     let admin = cluster.client().await;
     let grants = ["a/", "a/1", "c/"].map(|prefix| Grant::new(Permission::Read, prefix));
     let token = secure::add_user(&admin, "ada", grants.into()).await;
@@ -158,13 +158,8 @@ async fn user_sees_only_its_keys_and_changes_of_its_rights_reach_an_open_connect
     ada.expect(&format!("AUTH {token}"), "-WRONGPASS").await;
 
     for parts in [["request denied", "belongs to another user"], ["redis FLUSHDB", "deleted 180 keys"]] {
-        eventually("the audit log has the line", WAIT_TIMEOUT, async || {
-            let log = cluster.node(1).log_text();
-            assert!(!log.contains(&token));
-            let has_line = log.lines().any(|line| parts.iter().all(|part| line.contains(part)));
-            has_line.then_some(()).ok_or(format!("{parts:?}"))
-        })
-        .await;
+        cluster.node(1).wait_for_log(&parts).await;
+        assert!(!cluster.node(1).log_text().contains(&token));
     }
     cluster.finish().await;
 }

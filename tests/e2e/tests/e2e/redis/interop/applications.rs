@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::super::{Connection, LeavingClients, SHARDS, address, one_node, start};
+use super::super::{Connection, LeavingClients, SHARDS, address, start};
 use super::{PROGRAM_TIMEOUT, ServerMode, file, start_reference};
 
 /// How long the replication is held up before some of the kills, as by a failing network.
@@ -62,7 +62,7 @@ async fn sentinel_clients_agree_on_a_node_and_leave_it_when_it_is_killed() {
 /// Runs `check` with the address of a real server, and then with that of a node.
 async fn check_on_both(check: impl AsyncFn(String)) {
     let server = tools::pinned("redis-server");
-    let cluster = start(one_node().weight(Weight::Heavy)).await;
+    let cluster = start(Cluster::single_node().weight(Weight::Heavy)).await;
     let (_reference, reference) = start_reference(&server, cluster.dir(), ServerMode::Standalone).await;
     for (name, address) in [("Valkey", reference), ("Flotilla", address(&cluster, 1))] {
         println!("running on {name}");
