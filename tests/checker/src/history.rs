@@ -10,7 +10,6 @@
 //!   {"line":"fault", ...}      an injected fault, with its duration and target nodes
 //!   {"line":"view", ...}       one node's status report on its replicas (GetStatus)
 //!   {"line":"event", ...}      a notable event: an election, a step of a move, a snapshot
-//!   {"line":"message", ...}    a network message (at most the last few hundred are kept)
 //!   {"line":"violation", ...}  a violation found by an invariant or a checker
 //!   {"line":"end", ...}        last line: counters
 //! ```
@@ -42,8 +41,6 @@ pub enum HistoryLine {
     View(NodeView),
     /// A notable event.
     Event(Event),
-    /// A network message.
-    Message(Message),
     /// A failed check.
     Violation(Violation),
     /// The run's end time and counters.
@@ -345,22 +342,6 @@ pub struct Event {
     /// Human-readable details.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
-}
-
-/// A network message, delivered or lost.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Message {
-    /// The send time.
-    pub sent_ns: u64,
-    /// The arrival time. `None` if the message was lost.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub arrived_ns: Option<u64>,
-    /// The sending node. 0 is a client.
-    pub from: u64,
-    /// The destination node. 0 is a client.
-    pub to: u64,
-    /// The RPC method and a summary of the content.
-    pub description: String,
 }
 
 /// A failed check.

@@ -65,7 +65,7 @@ pub fn check_lines(
             HistoryLine::View(view) => nodes.on_view(&view),
             HistoryLine::Event(event) => nodes.on_event(&event),
             HistoryLine::Violation(violation) => recorded.push(violation),
-            HistoryLine::Message(_) | HistoryLine::End(_) => {}
+            HistoryLine::End(_) => {}
         }
     }
     let NodeChecker { views, violations: mut invariants, .. } = nodes;

@@ -61,7 +61,6 @@ impl<'a> SortedHistory<'a> {
                 self.events.push(event);
                 event.at_ns
             }
-            HistoryLine::Message(message) => message.sent_ns,
             HistoryLine::Violation(violation) => {
                 self.violations.push(violation);
                 violation.at_ns

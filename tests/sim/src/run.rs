@@ -495,11 +495,6 @@ fn finish(world: &Arc<World>, healed_ns: Option<u64>) -> RunOutcome {
         .into_iter()
         .for_each(|panic| world.report_violation(panic));
     lines.extend(world.history.take());
-    // A violation that concerns the whole run has time 0.
-    let timestamps =
-        lines.iter().filter_map(as_violation).map(|found| found.at_ns).filter(|at_ns| *at_ns > 0);
-    let first = timestamps.min();
-    lines.extend(world.net.messages.up_to(first).into_iter().map(HistoryLine::Message));
     let counts = world.counts();
     let simulated = world.trace.started().elapsed();
     let at_ns = world.stopwatch.now_ns();

@@ -14,7 +14,6 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
-use super::message_log::LoggedMessage;
 use super::receive::BufferedResponse;
 use super::state::{Server, SimNet};
 use super::{HostId, streaming};
@@ -126,19 +125,12 @@ impl Connection {
         let bytes = data.len();
         let crc = crc32c::crc32c(data);
         self.net.trace.record(&(client, arrow, server, method, bytes, crc));
-        self.record(direction, sent_ns, Some(self.net.trace.now_ns()), bytes);
+        self.record(direction, sent_ns, bytes);
     }
 
-    /// Adds a message to the message log. All clients are logged as node 0.
-    fn record(&self, direction: Direction, sent_ns: u64, arrived_ns: Option<u64>, bytes: usize) {
-        let node = |host: HostId| if host >= super::FIRST_CLIENT_HOST { 0 } else { host };
-        let is_request = direction == Direction::ToServer;
-        let (from, to) = self.ends(direction);
-        let from = node(from);
-        let to = node(to);
-        let method = self.method.clone();
-        let message = LoggedMessage { sent_ns, arrived_ns, from, to, method, is_request, bytes };
-        self.net.messages.record(message);
+    /// Adds a message to the message log.
+    fn record(&self, direction: Direction, sent_ns: u64, bytes: usize) {
+        self.net.messages.record(&self.method, self.ends(direction).0, sent_ns, bytes);
     }
 }
 
@@ -337,7 +329,7 @@ async fn drop_message(
     sent_ns: u64,
 ) -> Result<Response<Body>, CallError> {
     conn.net.count(if direction == Direction::ToServer { "lost_request" } else { "lost_reply" });
-    conn.record(direction, sent_ns, None, 0);
+    conn.record(direction, sent_ns, 0);
     let wait = conn.net.rng.millis(20, 6_000);
     tokio::select! {
         () = conn.broken.cancelled() => {}

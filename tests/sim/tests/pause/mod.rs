@@ -37,6 +37,7 @@ async fn paused_leader_is_silent_and_steps_down_on_resume() {
     sleep(Duration::from_secs(5)).await;
     let (old, term) = wait_for_leader(&world, 0).await;
 
+    *world.net.messages.sends.lock() = Some(Vec::new());
     world.pause(old);
     let started = world.trace.now_ns();
     let (new, new_term) = wait_for_leader(&world, old).await;
@@ -52,8 +53,9 @@ async fn paused_leader_is_silent_and_steps_down_on_resume() {
     world.resume(old);
     // Any message sent during the pause would be delivered now.
     sleep(Duration::from_millis(500)).await;
-    let messages = world.net.messages.up_to(Some(ended - 1)).into_iter();
-    let sent: Vec<_> = messages.filter(|message| message.from == old && message.sent_ns > started).collect();
+    let mut sent = world.net.messages.sends.lock().take().expect("it was set");
+    assert!(sent.iter().any(|(from, _)| *from == old), "the resumed node sent nothing");
+    sent.retain(|(from, sent_ns)| *from == old && (started + 1..ended).contains(sent_ns));
     assert_eq!(sent, [], "the paused node sent messages");
     wait_until("the old leader follows", || {
         role_and_term(&world, old).filter(|(role, _)| role == "follower")
