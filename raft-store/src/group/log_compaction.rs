@@ -47,7 +47,7 @@ const PURGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PurgeOutcome {
     Done,
-    /// Some entries were kept for a lagging member, so the purge must be retried.
+    /// Some entries were kept for a lagging member or a late snapshot, so the purge must be retried.
     Deferred,
     /// The replica has stopped.
     Stopped,
@@ -178,15 +178,15 @@ impl LogCompactor {
             self.log.purge(applied);
         }
         let keep_entries = self.peers.faults.choose(failpoint::FULL_LOG_PURGE, self.limits.keep_entries, 0);
-        let purge_limit =
-            self.log.purge_limit(keep_entries, self.limits.keep_bytes).max(self.replica.finalized_at());
-        let Some(upto) = self.snapshot_next_index().checked_sub(1).min(purge_limit) else {
-            return PurgeOutcome::Done;
-        };
+        let finalized_at = self.replica.finalized_at();
+        let purge_limit = self.log.purge_limit(keep_entries, self.limits.keep_bytes).max(finalized_at);
+        let upto = self.snapshot_next_index().checked_sub(1).min(purge_limit);
+        let outcome = if upto < finalized_at { PurgeOutcome::Deferred } else { PurgeOutcome::Done };
+        let Some(upto) = upto else { return outcome };
         let retain_after = self.keep_after(upto);
         match self.raft.trigger().purge_log(retain_after.unwrap_or(upto)).await {
             Ok(()) if retain_after.is_some() => PurgeOutcome::Deferred,
-            Ok(()) => PurgeOutcome::Done,
+            Ok(()) => outcome,
             Err(_) => PurgeOutcome::Stopped,
         }
     }
