@@ -7,7 +7,6 @@
 use flotilla_types::GroupId;
 
 use crate::api::{FAULT_TOLERANT_REPLICAS_MIN, GroupRecord, GroupState, Registry};
-use crate::placement::uses_node;
 
 /// Returns the number of replicas that the scheduler should give `group` now.
 pub(crate) fn wanted_replicas(registry: &Registry, group: &GroupRecord) -> usize {

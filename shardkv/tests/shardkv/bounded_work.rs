@@ -11,7 +11,7 @@ use flotilla_shardkv_testkit::cluster::{append, apply_entries, atomic, cas, dele
 use flotilla_shardkv_testkit::steps::txn_of;
 use flotilla_types::limits::{TXN_OPS_MAX, VALUE_BYTES_MAX};
 use flotilla_types::{
-    Bytes, ConfigNum, Engine, GroupId, MemEngine, ShardConfig, ShardId, StateMachine, shard_of_key,
+    Bytes, ConfigNum, GroupId, MemEngine, ShardConfig, ShardId, StateMachine, shard_of_key,
 };
 
 const NOW_MS: u64 = 1_000_000;

@@ -16,8 +16,8 @@ use flotilla_shardkv::{Action, Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{self, Replica};
 use flotilla_types::engine::KvPairs;
 use flotilla_types::{
-    ConfigNum, Engine, EngineError, GroupId, IndexedWriteBatch, PerformanceHints, Reader, ShardConfig,
-    ShardId, StateMachine,
+    ConfigNum, EngineError, GroupId, IndexedWriteBatch, PerformanceHints, Reader, ShardConfig, ShardId,
+    StateMachine,
 };
 
 const NOW_MS: u64 = 1_000_000;

@@ -10,7 +10,7 @@ use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
 use flotilla_shardkv_testkit::cluster::{apply_entries, atomic, expire, get, keep_alive, put};
 use flotilla_types::shares::{Account, UNMETERED};
-use flotilla_types::{Engine, Reader, ShardId};
+use flotilla_types::{Reader, ShardId};
 
 use crate::archive::{Backup, start};
 use crate::clock_reset::Shard;

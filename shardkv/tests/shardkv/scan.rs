@@ -11,8 +11,8 @@ use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{apply_entries, put};
 use flotilla_types::engine::{KvPairs, MemReader};
 use flotilla_types::{
-    Bytes, ConfigNum, Engine, EngineError, GroupId, MemEngine, PerformanceHints, Reader, ShardConfig,
-    ShardId, StateMachine, shard_of_key,
+    Bytes, ConfigNum, EngineError, GroupId, MemEngine, PerformanceHints, Reader, ShardConfig, ShardId,
+    StateMachine, shard_of_key,
 };
 use proptest::prelude::*;
 

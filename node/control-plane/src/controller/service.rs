@@ -90,8 +90,8 @@ impl ControllerHandler {
             .ok_or_else(|| Status::invalid_argument("the request has no body: fill in the message field"))?;
         // A repeated request must get its cached response, even if a node has failed since.
         if group.is_leader()
+            && let Some(refusal) = admission::check(&self.scheduler.liveness, &group, &kind)
             && !group.machine().has_cached_response(request_id)
-            && let Some(refusal) = admission::check(&self.scheduler.liveness, &group.machine(), &kind)
         {
             // A leader that is cut off gets no heartbeats, so it would take running nodes for dead.
             return if group.has_quorum() { Ok(admin_response(refusal)) } else { redirect() };

@@ -4,6 +4,7 @@
 //! proposes. For example, it does not move a shard to a group without a quorum. Each check returns the
 //! refusal, or `None` to let the state machine decide.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use flotilla_node_data::replica::group_client::GroupClient;
@@ -55,19 +56,21 @@ fn refused(machine: &ShardCtrler, message: String) -> Response {
 ///
 /// A check passes commands that the state machine will refuse anyway, so that the client gets the more
 /// specific error. It also passes commands that have already taken effect, because they may be retries.
-pub fn check(liveness: &Liveness, machine: &ShardCtrler, command: &Kind) -> Option<Response> {
+pub fn check(liveness: &Liveness, controller: &Group<ShardCtrler>, command: &Kind) -> Option<Response> {
+    // Other commands do not read the state, which would block a thread while the disk is stalled.
+    let machine = LazyCell::new(|| controller.machine());
     let reason = match command {
-        Kind::Join(join) => check_join(liveness, machine, join),
-        Kind::Leave(leave) => check_leave(liveness, machine, leave),
-        Kind::Move(one) => check_moves(liveness, machine, std::slice::from_ref(one)),
+        Kind::Join(join) => check_join(liveness, &machine, join),
+        Kind::Leave(leave) => check_leave(liveness, &machine, leave),
+        Kind::Move(one) => check_moves(liveness, &machine, std::slice::from_ref(one)),
         Kind::MoveMany(many) if many.base == machine.latest_config().num => {
-            check_moves(liveness, machine, &many.moves)
+            check_moves(liveness, &machine, &many.moves)
         }
-        Kind::ChangeReplicas(change) => check_change_replicas(liveness, machine, change),
-        Kind::Drain(drain) => check_drain(liveness, machine, drain),
+        Kind::ChangeReplicas(change) => check_change_replicas(liveness, &machine, change),
+        Kind::Drain(drain) => check_drain(liveness, &machine, drain),
         _ => None,
     };
-    reason.map(|message| refused(machine, message))
+    reason.map(|message| refused(&machine, message))
 }
 
 /// Refuses a `Join` if a new group would have no quorum, or if the rebalance that follows would give shards

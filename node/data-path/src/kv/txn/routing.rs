@@ -418,12 +418,13 @@ impl CommandHandler {
         let gids = topology.registry.groups.iter().map(|group| GroupId(group.gid));
         let gids: Vec<GroupId> = gids.filter(|gid| *gid != GroupId::CONTROLLER).collect();
         let any_group = self.pick(&gids).unwrap_or(failed);
-        let local = self.context.replicas.shard_groups();
+        let local = self.context.replicas.shard_groups().into_iter();
+        let local: Vec<_> = local.map(|group| (group.id().gid, group.machine())).collect();
         group_by(shards, |shard| match owner(&topology.config, shard) {
             gid if gid != failed => gid,
             _ => {
-                let source = local.iter().find(|group| group.machine().phase(shard) == ShardPhase::BePulling);
-                source.map_or(any_group, |group| group.id().gid)
+                let source = local.iter().find(|(_, machine)| machine.phase(shard) == ShardPhase::BePulling);
+                source.map_or(any_group, |(gid, _)| *gid)
             }
         })
     }
