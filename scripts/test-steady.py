@@ -73,7 +73,12 @@ def connect(number):
 def bench(name, *flags):
     """The benchmark also checks a sample of its keys for lost writes and stale reads."""
     command = [LAB, "bench", "--disk", DIR, "--prefix", name, "--duration", f"{PHASE_SECONDS - 10}s", *flags]
-    return repeat(name, 0, lambda _: run(*command, "--clients", "4", "--warm-up", "0", "--value-size", "1KB"))
+
+    def step(_):
+        result = json.loads(run(*command, "--clients", "4", "--warm-up", "0", "--value-size", "1KB", "--json"))
+        assert result["errors"] == 0, result["first_error"]
+
+    return repeat(name, 0, step)
 
 
 def choose_hot_keys(number):

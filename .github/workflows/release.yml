@@ -20,10 +20,12 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      # The binary needs libraries as new as those of its build host, so it is built on Debian 12.
+      # The binary needs libraries as new as those of its build host, so it is built on Debian 12. The next step
+      # needs the licences of the crates that this one downloads.
       - name: make dist
         run: |
-          docker run --rm --init --volume "$PWD:/src" --workdir /src rust:1.95.0-bookworm bash -euc '
+          docker run --rm --init --volume "$PWD:/src" --volume "$HOME/.cargo/registry:/usr/local/cargo/registry" \
+            --workdir /src rust:1.95.0-bookworm bash -euc '
             git config --global --add safe.directory /src
             apt-get update
             apt-get install -y libclang-dev
