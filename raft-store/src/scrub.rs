@@ -94,9 +94,7 @@ impl Scrubber {
             let live = replica.view.read().db.clone();
             let scanned_db = Arc::downgrade(&live);
             let checkpoint = blocking(move || {
-                let guard = replica.dir.guard(replica.dir.temp_path());
-                guard.mark_for_removal();
-                live.engine.checkpoint(guard.path())?;
+                let guard = replica.dir.checkpoint(&live)?;
                 Ok(DataDb { engine: replica.dir.disk().open_data_uncached(guard.path())?, guard })
             });
             let scanned = match checkpoint {

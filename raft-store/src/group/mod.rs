@@ -285,7 +285,7 @@ impl<M: StateMachine> Group<M> {
     /// The read snapshot is held until `read` returns. Intended for large one-off scans: it does not fill the
     /// block cache.
     pub fn with_scan_view<T>(&self, read: impl FnOnce(&M, &dyn flotilla_types::Reader) -> T) -> T {
-        self.inner.replica.read_no_fill_cache(read)
+        self.inner.replica.read_at(CachePolicy::NoFill, |_, machine, rows| read(machine, rows))
     }
 
     /// Returns the in-memory state of the state machine as of the last applied entry.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use flotilla_types::EngineError;
 
 use super::engine::DataEngine;
 use crate::blocking::blocking;
@@ -187,6 +188,14 @@ impl ReplicaDir {
     /// Returns a new path for a temporary directory, which is removed at the next start if it still exists.
     pub fn temp_path(&self) -> PathBuf {
         self.path.join(format!("{TEMP_PREFIX}{}", NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed)))
+    }
+
+    /// Writes a checkpoint of `db` to a temporary directory, which is removed when the result is dropped.
+    pub fn checkpoint(&self, db: &DataDb) -> Result<DirGuard, EngineError> {
+        let guard = self.guard(self.temp_path());
+        guard.mark_for_removal();
+        db.engine.checkpoint(guard.path())?;
+        Ok(guard)
     }
 
     /// Copies the database in `from` to the next `db-N` directory and opens it. The copy does not survive a

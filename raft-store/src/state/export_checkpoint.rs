@@ -4,12 +4,10 @@
 //! and it survives the installation of a Raft snapshot, which replaces that database. It costs one flush and
 //! some hard links. It lives in a temporary directory, so the next start deletes it after a crash.
 
-use std::sync::Arc;
-
 use flotilla_types::{EngineError, Reader, StateMachine};
 
 use super::dir::DataDb;
-use super::view::{AppliedPosition, Replica, StateMachineReader};
+use super::view::{AppliedView, Replica, StateMachineReader};
 use crate::blocking::blocking;
 use crate::error::StoreError;
 use crate::group::Group;
@@ -18,9 +16,7 @@ use crate::ids::ReplicaId;
 /// A replica's state machine and data at one applied index. Dropping it deletes its files.
 pub struct ExportCheckpoint<M: StateMachine> {
     replica: ReplicaId,
-    machine: Arc<M>,
-    db: DataDb,
-    applied: AppliedPosition,
+    view: AppliedView<M>,
 }
 
 impl<M: StateMachine> std::fmt::Debug for ExportCheckpoint<M> {
@@ -40,18 +36,18 @@ impl<M: StateMachine> ExportCheckpoint<M> {
 
     /// Returns the state machine as of the checkpoint.
     pub fn machine(&self) -> &M {
-        &self.machine
+        &self.view.machine
     }
 
     /// Returns the index of the last entry applied in the checkpoint, or 0 if there is none.
     pub fn index(&self) -> u64 {
-        self.applied.last.as_ref().map_or(0, |id| id.index)
+        self.view.applied.index()
     }
 
     /// Calls `read` with the checkpoint's state machine and a reader of its data.
     pub fn read<T>(&self, read: impl FnOnce(&M, &dyn Reader) -> T) -> T {
-        let reader = StateMachineReader(self.db.engine.snapshot());
-        read(&self.machine, &reader)
+        let reader = StateMachineReader(self.view.db.engine.snapshot());
+        read(&self.view.machine, &reader)
     }
 }
 
@@ -73,22 +69,11 @@ impl<M: StateMachine> Group<M> {
 impl<M: StateMachine> Replica<M> {
     fn export_checkpoint(&self) -> Result<ExportCheckpoint<M>, EngineError> {
         let live = self.view.read().db.clone();
-        let path = self.dir.temp_path();
-        let guard = self.dir.guard(path.clone());
-        guard.mark_for_removal();
-        live.engine.checkpoint(&path)?;
-        let engine = self.dir.disk().open_data_read_only(&path)?;
+        let guard = self.dir.checkpoint(&live)?;
+        let engine = self.dir.disk().open_data_read_only(guard.path())?;
         // Apply runs concurrently, so read the applied index and the state machine from the checkpoint
         // itself.
-        let (applied, machine) = {
-            let reader = StateMachineReader(engine.snapshot());
-            (AppliedPosition::read(&*reader.0)?, M::open(&self.options, &reader)?)
-        };
-        Ok(ExportCheckpoint {
-            replica: self.id,
-            machine: Arc::new(machine),
-            db: DataDb { engine, guard },
-            applied,
-        })
+        let view = Self::load_view(&self.options, DataDb { engine, guard })?;
+        Ok(ExportCheckpoint { replica: self.id, view })
     }
 }

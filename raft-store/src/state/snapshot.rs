@@ -19,7 +19,7 @@ use super::dir::{DirGuard, ReplicaDir, TEMP_PREFIX, copy_database, remove_dir_at
 use super::view::{AppliedPosition, Replica, StateMachineReader};
 use crate::code_probe;
 use crate::convert;
-use crate::error::StoreError;
+use crate::error::{StoreError, engine_error_to_io};
 use crate::files::{FileSystem, sync_parent_dir, write_durably};
 use crate::invariants;
 use crate::log::record::{decode_record, encode_record};
@@ -145,12 +145,9 @@ impl<M: StateMachine> Replica<M> {
     fn checkpoint_as_snapshot(&self, same_index: SameIndex) -> io::Result<SnapshotHandle> {
         let freed = *self.space_freed.borrow();
         let db = self.view.read().db.clone();
-        let path = self.dir.temp_path();
-        let temp_dir = self.dir.guard(path.clone());
-        temp_dir.mark_for_removal();
-        db.engine.checkpoint(&path).map_err(crate::error::engine_error_to_io)?;
+        let temp_dir = self.dir.checkpoint(&db).map_err(engine_error_to_io)?;
         // Apply runs concurrently, so read the applied position from the checkpoint itself.
-        let applied = self.read_applied_position(&path).map_err(crate::error::engine_error_to_io)?;
+        let applied = self.read_applied_position(temp_dir.path()).map_err(engine_error_to_io)?;
         let meta = SnapshotMeta { last_log_id: applied.last, last_membership: applied.membership };
         let mut name = StoredSnapshot::dir_name(&meta);
         if same_index == SameIndex::Replace {
@@ -161,7 +158,7 @@ impl<M: StateMachine> Replica<M> {
         } else if let Some(existing) = self.snapshot_matching(&meta) {
             return Ok(existing);
         }
-        let snapshot = StoredSnapshot::persist(&self.dir, &path, meta, &name)?;
+        let snapshot = StoredSnapshot::persist(&self.dir, temp_dir.path(), meta, &name)?;
         temp_dir.keep();
         self.faults.hit(code_probe::SNAPSHOT_BUILT);
         let snapshot = self.set_current_snapshot(snapshot);
@@ -198,12 +195,12 @@ impl<M: StateMachine> Replica<M> {
             other => {
                 // Two builds at the same index share a directory, which must not be removed with the older
                 // handle.
-                other
-                    .filter(|other| {
-                        other.path() != snapshot.path() && !mutants::is_injected(Mutant::OldSnapshotsLeak)
-                    })
-                    .iter()
-                    .for_each(|other| other.guard.mark_for_removal());
+                if let Some(other) = other
+                    && other.path() != snapshot.path()
+                    && !mutants::is_injected(Mutant::OldSnapshotsLeak)
+                {
+                    other.guard.mark_for_removal();
+                }
                 let older = current.replace(snapshot.clone());
                 // Dropping the old handle may delete its files. Release the lock first, because openraft may
                 // be waiting for it.
@@ -226,7 +223,7 @@ impl<M: StateMachine> Replica<M> {
         let snapshot = self.persist_received(meta, data)?;
         let db = self.dir.open_copy(snapshot.path()).map_err(io::Error::other)?;
         mutants::drop_sessions(&*db.engine);
-        let mut view = Self::load_view(&self.options, db).map_err(crate::error::engine_error_to_io)?;
+        let mut view = Self::load_view(&self.options, db).map_err(engine_error_to_io)?;
         if mutants::is_injected(Mutant::StaleAfterSnapshot) {
             view.machine = self.machine();
         }
@@ -238,7 +235,7 @@ impl<M: StateMachine> Replica<M> {
         }
         self.dir.make_live().map_err(io::Error::other)?;
         let old = self.view.read().db.clone();
-        self.publish(view).map_err(crate::error::engine_error_to_io)?;
+        self.publish(view).map_err(engine_error_to_io)?;
         old.guard.mark_for_removal();
         drop(old);
         self.set_current_snapshot(snapshot);

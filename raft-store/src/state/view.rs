@@ -45,6 +45,11 @@ pub(crate) struct AppliedPosition {
 }
 
 impl AppliedPosition {
+    /// Returns the index of the last applied entry, or 0 if there is none.
+    pub fn index(&self) -> u64 {
+        self.last.map_or(0, |id| id.index)
+    }
+
     /// Adds the position to `batch`, so that it is written atomically with the data.
     pub fn write_to(&self, batch: &mut WriteBatch) {
         let state = AppliedState {
@@ -235,18 +240,13 @@ impl<M: StateMachine> Replica<M> {
         self.view.read().machine.clone()
     }
 
-    /// Like [`Replica::read_at`], for a large one-time scan that should not fill the block cache.
-    pub fn read_no_fill_cache<T>(&self, read: impl FnOnce(&M, &dyn Reader) -> T) -> T {
-        self.read_at(CachePolicy::NoFill, |_, machine, reader| read(machine, reader))
-    }
-
     /// Calls `read` with the last applied index (0 if there is none), and with the state machine and a read
     /// snapshot of its data at that index.
     pub fn read_at<T>(&self, policy: CachePolicy, read: impl FnOnce(u64, &M, &dyn Reader) -> T) -> T {
         let view = self.lock_for_read_snapshot();
         let machine = view.machine.clone();
         let db = view.db.clone();
-        let applied = view.applied.last.as_ref().map_or(0, |id| id.index);
+        let applied = view.applied.index();
         let reader = StateMachineReader(match policy {
             CachePolicy::Fill => db.engine.snapshot(),
             CachePolicy::NoFill => db.engine.snapshot_no_fill_cache(),
@@ -260,7 +260,7 @@ impl<M: StateMachine> Replica<M> {
         let view = self.view.read();
         let machine = view.machine.clone();
         let db = view.db.clone();
-        let applied = view.applied.last.as_ref().map_or(0, |id| id.index);
+        let applied = view.applied.index();
         let reader = StateMachineReader(db.engine.inline_snapshot()?);
         drop(view);
         let result = read(applied, &machine, &reader);
@@ -291,7 +291,7 @@ impl<M: StateMachine> Replica<M> {
     /// `read` runs, which must therefore be limited to a few point lookups.
     pub fn read_point<T>(&self, read: impl FnOnce(u64, &M, &dyn Reader) -> T) -> T {
         let view = self.view.read();
-        let applied = view.applied.last.as_ref().map_or(0, |id| id.index);
+        let applied = view.applied.index();
         let reader = StateMachineReader(view.db.engine.latest_reader());
         read(applied, &view.machine, &reader)
     }
