@@ -119,8 +119,8 @@ pub(crate) fn stored_membership_from_pb(
     Ok(StoredMembership::new(stored.log_id.as_ref().map(log_id_from_pb), members))
 }
 
-pub(crate) fn entry_to_pb(entry_to_pb: &Entry) -> pb::Entry {
-    let (payload, sst) = match &entry_to_pb.payload {
+pub(crate) fn entry_to_pb(entry: &Entry) -> pb::Entry {
+    let (payload, sst) = match &entry.payload {
         Payload::Blank => (pb::entry::Payload::Blank(pb::Blank {}), Bytes::new()),
         Payload::Normal(Commands { batch, sst }) => {
             (pb::entry::Payload::Commands(batch.clone()), sst.clone())
@@ -130,18 +130,18 @@ pub(crate) fn entry_to_pb(entry_to_pb: &Entry) -> pb::Entry {
         }
     };
     pb::Entry {
-        log_id: Some(log_id_to_pb(&entry_to_pb.log_id)),
+        log_id: Some(log_id_to_pb(&entry.log_id)),
         payload: Some(payload),
         sst,
         ..pb::Entry::default()
     }
 }
 
-pub(crate) fn entry_from_pb(entry_to_pb: pb::Entry) -> Result<Entry, MalformedError> {
-    let log_id = log_id_from_pb(&required(entry_to_pb.log_id, "an entry's log id")?);
-    let payload = match required(entry_to_pb.payload, "an entry's payload")? {
+pub(crate) fn entry_from_pb(entry: pb::Entry) -> Result<Entry, MalformedError> {
+    let log_id = log_id_from_pb(&required(entry.log_id, "an entry's log id")?);
+    let payload = match required(entry.payload, "an entry's payload")? {
         pb::entry::Payload::Blank(_) => Payload::Blank,
-        pb::entry::Payload::Commands(batch) => Payload::Normal(Commands { batch, sst: entry_to_pb.sst }),
+        pb::entry::Payload::Commands(batch) => Payload::Normal(Commands { batch, sst: entry.sst }),
         pb::entry::Payload::Membership(members) => Payload::Membership(membership_from_pb(members)?),
     };
     Ok(Entry { log_id, payload })
@@ -156,16 +156,16 @@ pub(crate) fn append_request_from_pb(
     // `None` if `prev_log_id` has index `u64::MAX`, which no entry can follow.
     let first = request.prev_log_id.as_ref().map_or(Some(0), |previous| previous.index.checked_add(1));
     let expected_index = |nth: u64| first.and_then(|first| first.checked_add(nth));
-    if let Some((_, entry_to_pb)) =
-        (0..).zip(&entries).find(|(nth, entry_to_pb)| expected_index(*nth) != Some(entry_to_pb.log_id.index))
+    if let Some((_, entry)) =
+        (0..).zip(&entries).find(|(nth, entry)| expected_index(*nth) != Some(entry.log_id.index))
     {
         return Err(MalformedError(format!(
             "entry index {} is not consecutive with the previous one",
-            entry_to_pb.log_id.index
+            entry.log_id.index
         )));
     }
     let previous_term = request.prev_log_id.iter().map(|previous| previous.term);
-    if !previous_term.chain(entries.iter().map(|entry_to_pb| entry_to_pb.log_id.leader_id.term)).is_sorted() {
+    if !previous_term.chain(entries.iter().map(|entry| entry.log_id.leader_id.term)).is_sorted() {
         return Err(MalformedError("the terms of the entries decrease".to_owned()));
     }
     Ok(openraft::raft::AppendEntriesRequest {
@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn append_with_decreasing_terms_is_malformed() {
         let accepts = |[previous, first, second]: [u64; 3]| {
-            let entry_to_pb = |term, index| pb::Entry {
+            let entry = |term, index| pb::Entry {
                 log_id: Some(pb::LogId { term, index }),
                 payload: Some(pb::entry::Payload::Blank(pb::Blank {})),
                 ..pb::Entry::default()
@@ -242,7 +242,7 @@ mod tests {
             let request = pb::AppendRequest {
                 vote: Some(pb::Vote::default()),
                 prev_log_id: Some(pb::LogId { term: previous, index: 4 }),
-                entries: vec![entry_to_pb(first, 5), entry_to_pb(second, 6)],
+                entries: vec![entry(first, 5), entry(second, 6)],
                 ..pb::AppendRequest::default()
             };
             append_request_from_pb(request).is_ok()
@@ -264,7 +264,7 @@ mod tests {
         let request = |previous: Option<u64>, indexes: &[u64]| {
             let id = |index: u64| pb::LogId { term: 1, index };
             let blank = Some(pb::entry::Payload::Blank(pb::Blank {}));
-            let entry_to_pb = |index: &u64| pb::Entry {
+            let entry = |index: &u64| pb::Entry {
                 log_id: Some(id(*index)),
                 payload: blank.clone(),
                 ..pb::Entry::default()
@@ -272,7 +272,7 @@ mod tests {
             append_request_from_pb(pb::AppendRequest {
                 vote: Some(pb::Vote::default()),
                 prev_log_id: previous.map(id),
-                entries: indexes.iter().map(entry_to_pb).collect(),
+                entries: indexes.iter().map(entry).collect(),
                 ..pb::AppendRequest::default()
             })
         };

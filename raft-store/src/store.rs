@@ -92,8 +92,6 @@ impl StoreOptions {
 /// The contents of a data directory's `identity` file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskIdentity {
-    /// The on-disk format version.
-    pub format: u32,
     /// The cluster that the directory belongs to.
     pub cluster: ClusterId,
     /// The node that the directory belongs to.
@@ -463,7 +461,7 @@ impl Store {
 
     /// Returns how long the latest writes to the Raft log took.
     pub fn log_latency(&self) -> crate::LogLatency {
-        self.writer.latency()
+        self.metrics().recent_writes.latency()
     }
 
     /// Measures the link to one node that shares a group with this one, unless all were measured recently.
@@ -597,7 +595,6 @@ fn read_identity(files: &dyn FileSystem, dir: &Path) -> Result<Option<DiskIdenti
         });
     }
     Ok(Some(DiskIdentity {
-        format: stored.format,
         cluster: ClusterId(u128::from(stored.cluster_high) << 64 | u128::from(stored.cluster_low)),
         node: NodeId(stored.node),
         disk: DiskId(stored.disk),
@@ -635,18 +632,17 @@ fn create_identity(dir: &Path, options: &StoreOptions, disk: DiskId) -> Result<D
     options
         .disk
         .open_log(&dir.join("log"))
-        .and_then(|log| write_format_version(&*log))
+        .and_then(|log| write_format_version(&*log, FORMAT_VERSION))
         .map_err(failed("the Raft log"))?;
     drop(SyncMarker::create(files, &dir.join("mark")).map_err(failed("the sync marker"))?);
-    let identity =
-        DiskIdentity { format: FORMAT_VERSION, cluster: options.cluster, node: options.node, disk };
+    let identity = DiskIdentity { cluster: options.cluster, node: options.node, disk };
     write_identity(files, dir, identity).map_err(failed("the identity file"))?;
     Ok(identity)
 }
 
 fn write_identity(files: &dyn FileSystem, dir: &Path, identity: DiskIdentity) -> io::Result<()> {
     let stored = StoredIdentity {
-        format: identity.format,
+        format: FORMAT_VERSION,
         cluster_high: (identity.cluster.0 >> 64) as u64,
         cluster_low: identity.cluster.0 as u64,
         node: identity.node.get(),
@@ -655,10 +651,10 @@ fn write_identity(files: &dyn FileSystem, dir: &Path, identity: DiskIdentity) ->
     write_durably(files, &dir.join(IDENTITY_FILE), &encode_record(IDENTITY_FILE.as_bytes(), &stored))
 }
 
-fn write_format_version(log: &dyn LogEngine) -> io::Result<()> {
+fn write_format_version(log: &dyn LogEngine, version: u32) -> io::Result<()> {
     let mut batch = flotilla_types::WriteBatch::default();
     let key = LogKey::Format.encode();
-    let value = encode_record(&key, &FormatVersion { version: FORMAT_VERSION });
+    let value = encode_record(&key, &FormatVersion { version });
     batch.put(key, value);
     log.write(batch)
 }
@@ -693,10 +689,10 @@ fn open_log(dir: &Path, disk: &dyn Disk) -> Result<OpenLog, StoreError> {
     };
     let version =
         format.map(|stored| decode_record::<FormatVersion>(&key, &stored)).transpose().map_err(corrupt)?;
-    if recovered < synced || version.is_none() {
+    let Some(FormatVersion { version }) = version.filter(|_| recovered >= synced) else {
         return Err(StoreError::LogCorrupted { dir: path.clone(), recovered, synced });
-    }
-    match version.map_or(0, |format| format.version) {
+    };
+    match version {
         FORMAT_VERSION => {
             marker.repair(recovered).map_err(marker_failed)?;
             Ok((log, marker, recovered))
@@ -745,11 +741,7 @@ mod tests {
             let options = StoreOptions::new(dir.path(), ClusterId(7), NodeId(1));
             create_identity(dir.path(), &options, DiskId(5)).expect("a new directory");
             let log = options.disk.open_log(&dir.path().join("log")).expect("its log");
-            let key = LogKey::Format.encode();
-            let mut batch = flotilla_types::WriteBatch::default();
-            let format = encode_record(&key, &FormatVersion { version });
-            batch.put(key, format);
-            log.write(batch).expect("write");
+            write_format_version(&*log, version).expect("write");
             drop(log);
             assert_refused(options, version, advice);
         }

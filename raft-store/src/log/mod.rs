@@ -15,7 +15,7 @@
 //! - Writes become durable in the order in which they were queued, across all replicas.
 //! - An append or a new vote is acknowledged only after its fsync. No caller waits for a truncation or a
 //!   purge, and the commit index is only written along with a later operation.
-//! - After one failed write, all later writes fail.
+//! - After one failed write, all later writes fail. A write that only lacks space waits for it instead.
 //! - A log that has lost fsynced data refuses to open, because a replica that forgets a vote or an
 //!   acknowledged entry breaks Raft's safety. A torn tail after a power loss was never acknowledged, and is
 //!   dropped.

@@ -176,7 +176,8 @@ impl ReplicaLog {
 
     /// Returns the corruption error for an entry that should be in the log but is not.
     pub fn missing_entry_error(&self, index: u64) -> io::Error {
-        missing_entry_error(self.id, index)
+        let message = format!("entry {index} is missing from the Raft log of replica {}", self.id);
+        io::Error::new(io::ErrorKind::InvalidData, message)
     }
 
     /// Durably writes the replica's state record, which lists the replica in the log database.
@@ -458,7 +459,7 @@ impl ReplicaLog {
                     .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
                 let expected = range.start + entries.len() as u64;
                 if entry.log_id.index != expected {
-                    return Err(missing_entry_error(self.id, expected));
+                    return Err(self.missing_entry_error(expected));
                 }
                 entries.push(entry);
             }
@@ -466,7 +467,7 @@ impl ReplicaLog {
         })?;
         let reached = range.start + entries.len() as u64;
         if !full && reached < range.end {
-            return Err(missing_entry_error(self.id, reached));
+            return Err(self.missing_entry_error(reached));
         }
         Ok(entries)
     }
@@ -474,8 +475,7 @@ impl ReplicaLog {
     /// Reads an entry's sideloaded SST and verifies it against the checksum stored in the entry.
     fn read_sst(&self, id: Option<&pb::LogId>, crc: u32) -> io::Result<Bytes> {
         let id = convert::log_id_from_pb(id.unwrap_or(&pb::LogId::default()));
-        let sst =
-            self.engine.get(&self.sst_key(&id))?.ok_or_else(|| missing_entry_error(self.id, id.index))?;
+        let sst = self.engine.get(&self.sst_key(&id))?.ok_or_else(|| self.missing_entry_error(id.index))?;
         if crc32c::crc32c(&sst) != crc {
             let message =
                 format!("the SST of log entry {} of replica {} fails its checksum", id.index, self.id);
@@ -566,11 +566,6 @@ pub(crate) fn read_log_record(engine: &dyn LogEngine, id: ReplicaId) -> io::Resu
 /// Returns the index after `id`, or 0 for `None`.
 pub(crate) fn next_index(id: &Option<LogId>) -> u64 {
     id.as_ref().map_or(0, |id| id.index + 1)
-}
-
-fn missing_entry_error(id: ReplicaId, index: u64) -> io::Error {
-    let message = format!("entry {index} is missing from the Raft log of replica {id}");
-    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 fn log_name(id: ReplicaId) -> String {

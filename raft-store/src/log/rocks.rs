@@ -117,8 +117,6 @@ impl RocksLog {
         };
         let ssts = SideloadedSsts::open(dir, fsync, sideload_dir, has_entry)?;
         let removal = Mutex::new(RemovalCheck::new(dir)?);
-        let writing = Mutex::default();
-        let has_purged = AtomicBool::new(true);
         options.create_if_missing(false);
         Ok(Self {
             ssts,
@@ -128,8 +126,8 @@ impl RocksLog {
             options,
             removal,
             fsync,
-            writing,
-            has_purged,
+            writing: Mutex::default(),
+            has_purged: AtomicBool::new(true),
             counters,
             _open_files: open_files,
         })

@@ -33,11 +33,7 @@ const RECORD_START_TYPES: [u8; 2] = [5, 6];
 /// Fails with [`io::ErrorKind::InvalidData`] if a WAL is corrupt, or with the I/O error if one cannot be
 /// read.
 pub(crate) fn check(dir: &Path) -> io::Result<()> {
-    let files = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        files => files?,
-    };
-    for file in files {
+    for file in fs::read_dir(dir)? {
         let path = file?.path();
         let Some(number) = wal_number(&path) else { continue };
         // Fragment headers hold only the low 32 bits of the log number.

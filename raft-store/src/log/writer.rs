@@ -34,7 +34,6 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use super::engine::LogEngine;
 use super::keys::LogKey;
-use super::latency::LogLatency;
 use super::record::{BatchSequence, encode_record};
 use super::sync_marker::SyncMarker;
 use crate::disk::Disk;
@@ -56,10 +55,9 @@ const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 const QUEUE_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// How the Raft log writer runs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogWriterMode {
     /// On a dedicated thread. Used in production.
-    #[default]
     Thread,
     /// As a task on the runtime that opens the store, delayed by [`Disk::io_delay`]. Used by the simulator.
     Task,
@@ -213,16 +211,13 @@ impl LogWriter {
                 None
             }
         };
-        let queue_bytes_max = QUEUE_BYTES_MAX.into();
-        let entry_cache_bytes_max = usize::MAX.into();
-        let large_work_bytes = AtomicUsize::new(0);
         Ok(Self {
             shared,
             thread: Mutex::new(thread),
             metrics,
-            large_work_bytes,
-            queue_bytes_max,
-            entry_cache_bytes_max,
+            large_work_bytes: AtomicUsize::new(0),
+            queue_bytes_max: AtomicUsize::new(QUEUE_BYTES_MAX),
+            entry_cache_bytes_max: AtomicUsize::new(usize::MAX),
         })
     }
 
@@ -277,18 +272,13 @@ impl LogWriter {
 
     /// Returns whether the queue exceeds its limit, so that leaders must refuse proposals.
     pub fn is_full(&self) -> bool {
-        self.shared.queued_bytes.load(Ordering::Relaxed) > self.queue_bytes_max.load(Ordering::Relaxed)
+        self.queued_bytes() > self.queue_bytes_max.load(Ordering::Relaxed)
     }
 
     /// See [`crate::Store::log_write_in_flight`].
     pub fn write_in_flight(&self) -> impl Fn() -> Option<u64> + Send + use<> {
         let steps = self.shared.write_steps.clone();
         move || Some(steps.load(Ordering::Relaxed)).filter(|steps| steps % 2 == 1)
-    }
-
-    /// Returns how long the latest writes took.
-    pub fn latency(&self) -> LogLatency {
-        self.metrics.recent_writes.latency()
     }
 
     /// Returns whether a write has failed, after which all writes fail.

@@ -106,26 +106,18 @@ struct PendingWork {
 
 impl ManualCompactor {
     pub fn new(db: Arc<DB>, shared: &SharedResources) -> Arc<Self> {
-        let compaction_lock = shared.compaction_lock.clone();
-        let open_databases = shared.open_databases.clone();
-        let headroom_bytes = shared.headroom_bytes.clone();
-        // Make the first ingestion after a restart trigger a check, to find small SSTs from before the
-        // restart.
-        let unchecked_ssts = AtomicUsize::new(SSTS_BETWEEN_CHECKS - 1);
-        let work = Mutex::default();
-        let changed = Condvar::new();
-        let closing = AtomicBool::new(false);
-        let seeks = AtomicUsize::new(0);
         Arc::new(Self {
             db,
-            compaction_lock,
-            open_databases,
-            headroom_bytes,
-            work,
-            changed,
-            closing,
-            unchecked_ssts,
-            seeks,
+            compaction_lock: shared.compaction_lock.clone(),
+            open_databases: shared.open_databases.clone(),
+            headroom_bytes: shared.headroom_bytes.clone(),
+            work: Mutex::default(),
+            changed: Condvar::new(),
+            closing: AtomicBool::new(false),
+            // Make the first ingestion after a restart trigger a check, to find small SSTs from before the
+            // restart.
+            unchecked_ssts: AtomicUsize::new(SSTS_BETWEEN_CHECKS - 1),
+            seeks: AtomicUsize::new(0),
         })
     }
 

@@ -53,7 +53,6 @@ pub(crate) struct RocksDataEngine {
     cached_db: Arc<CachedDb>,
     shared: SharedResources,
     registration: Arc<Registration>,
-    compactor: Arc<ManualCompactor>,
     /// The directory of the log's sideloaded SSTs, from which ingestion hard-links them.
     sideload_dir: SideloadDir,
     /// Whether the state machine is bulk loading data that no client can read yet.
@@ -112,25 +111,21 @@ impl RocksDataEngine {
         let db = Arc::new(db);
         let compactor = ManualCompactor::new(db.clone(), shared);
         let ingest_queue = IngestQueue::new(db.clone(), compactor.clone());
-        let (cache, writeback_lock) = Default::default();
-        let counters = shared.counters.clone();
         let cached_db = Arc::new(CachedDb {
             db,
-            cache,
+            cache: RwLock::default(),
             ingest_queue,
-            compactor: compactor.clone(),
-            writeback_lock,
+            compactor,
+            writeback_lock: Mutex::default(),
             cache_policy,
-            counters,
+            counters: shared.counters.clone(),
         });
-        let bulk_loading = AtomicBool::new(false);
         Self {
             registration: shared.write_buffers.register(cached_db.clone()),
             cached_db,
             shared: shared.clone(),
-            compactor,
             sideload_dir,
-            bulk_loading,
+            bulk_loading: AtomicBool::new(false),
             _open_files: open_files,
         }
     }
@@ -169,7 +164,7 @@ impl Drop for RocksDataEngine {
         // The database must be closed when this returns, so the write-back thread must release it first.
         self.shared.write_buffers.unregister(&self.registration);
         self.cached_db.ingest_queue.close();
-        self.compactor.close();
+        self.cached_db.compactor.close();
         if *self.bulk_loading.get_mut() {
             self.sideload_dir.set_bulk_loading(false);
         }
@@ -390,7 +385,7 @@ impl EngineHints for RocksDataEngine {
         if has_cached_writes || !self.cached_db.ingest_queue.is_empty() {
             return None;
         }
-        Some(Box::new(InlineReader::new(&self.cached_db.db, &self.compactor)))
+        Some(Box::new(InlineReader::new(&self.cached_db.db, &self.cached_db.compactor)))
     }
 
     fn prepare_read_snapshot(&self) {
@@ -455,15 +450,15 @@ impl EngineHints for RocksDataEngine {
 
     fn delete_files_in_ranges(&self, ranges: &[(Bytes, Bytes)]) -> Result<(), EngineError> {
         delete_ssts_in_ranges(&self.cached_db.db, ranges, || self.flush())
-            .map(|bytes| self.compactor.on_ssts_deleted(bytes))
+            .map(|bytes| self.cached_db.compactor.on_ssts_deleted(bytes))
     }
 
     fn compact_deleted(&self, ranges: Vec<(Bytes, Bytes)>, on_freed: Box<dyn Fn() + Send>) {
-        self.compactor.add_deleted_ranges(ranges, on_freed);
+        self.cached_db.compactor.add_deleted_ranges(ranges, on_freed);
     }
 
     fn compact_slice(&self, start: Bytes) -> BoxFuture<'static, Result<Option<Bytes>, EngineError>> {
-        let compacted = self.compactor.add_slice(start);
+        let compacted = self.cached_db.compactor.add_slice(start);
         Box::pin(async move { compacted.await.unwrap_or_else(|_| Err(super::engine::closed_error())) })
     }
 }

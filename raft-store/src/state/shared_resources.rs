@@ -33,19 +33,14 @@ pub(super) const WRITE_CACHE_BYTES_RANGE: std::ops::RangeInclusive<usize> = 256 
 
 impl SharedResources {
     pub fn new(cache_bytes: usize, buffer_bytes: usize) -> Self {
-        let block_cache = Cache::new_lru_cache(cache_bytes);
-        let write_buffers = WriteBuffers::new(buffer_bytes);
-        let (counters, open_databases, compaction_lock) = Default::default();
-        let open_files = OpenFiles::new(u32::MAX);
-        let headroom_bytes = Arc::default();
         Self {
-            block_cache,
-            write_buffers,
-            counters,
-            open_files,
-            open_databases,
-            compaction_lock,
-            headroom_bytes,
+            block_cache: Cache::new_lru_cache(cache_bytes),
+            write_buffers: WriteBuffers::new(buffer_bytes),
+            counters: Arc::default(),
+            open_files: OpenFiles::new(u32::MAX),
+            open_databases: Arc::default(),
+            compaction_lock: Arc::default(),
+            headroom_bytes: Arc::default(),
         }
     }
 
