@@ -88,7 +88,7 @@ fn wait_for_older_read_snapshots(db: &DB) -> Result<bool, rocksdb::Error> {
 mod tests {
     use std::path::Path;
 
-    use flotilla_types::{Engine, Reader, WriteBatch};
+    use flotilla_types::{Engine, Reader};
 
     use super::*;
     use crate::state::engine::{DataEngine, EngineHints};
@@ -113,12 +113,6 @@ mod tests {
         data
     }
 
-    fn put(data: &RocksDataEngine, key: &'static str) {
-        let mut batch = WriteBatch::default();
-        batch.put(key, "value");
-        data.write(batch).expect("write");
-    }
-
     fn keys(reader: &dyn Reader) -> String {
         reader.scan(b"", b"").map(|pair| char::from(pair.expect("scan").0[0])).collect()
     }
@@ -127,7 +121,7 @@ mod tests {
     fn earlier_writes_are_flushed_before_ssts_are_deleted() {
         let [dir, crashed] = [(); 2].map(|()| tempfile::tempdir().expect("temporary directory"));
         let data = open_with_ssts(dir.path());
-        put(&data, "z");
+        data.put("z", "value").expect("write");
         data.delete_files_in_ranges(&GARBAGE_RANGES).expect("delete files");
         for file in std::fs::read_dir(dir.path()).expect("list").flatten() {
             // RocksDB may delete obsolete files during the copy.
@@ -142,10 +136,10 @@ mod tests {
     fn older_read_snapshots_and_checkpoints_keep_their_data() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let data = open_with_ssts(&dir.path().join("db"));
-        put(&data, "y");
+        data.put("y", "value").expect("write");
         data.checkpoint(&dir.path().join("checkpoint")).expect("checkpoint");
         let earlier = data.snapshot();
-        put(&data, "z");
+        data.put("z", "value").expect("write");
         let later = data.snapshot();
         data.delete_files_in_ranges(&GARBAGE_RANGES).expect("delete files");
         assert_eq!(keys(&*earlier), "bcdefghiy");

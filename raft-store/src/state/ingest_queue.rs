@@ -199,12 +199,6 @@ mod tests {
         data.ingest_sst(&sst, key[..1].to_owned().into(), b"").expect("ingest");
     }
 
-    fn put(data: &RocksDataEngine, key: &'static str, value: impl Into<Bytes>) -> Result<(), EngineError> {
-        let mut batch = WriteBatch::default();
-        batch.put(key, value);
-        data.write(batch)
-    }
-
     fn get(data: &RocksDataEngine, key: &str) -> Option<Bytes> {
         data.latest_reader().get(key.as_bytes()).expect("read")
     }
@@ -220,7 +214,7 @@ mod tests {
         let data = open(dir.path());
         ingest_one(&data, "a1");
         ingest_one(&data, "a2");
-        put(&data, "a2", "later").expect("write");
+        data.put("a2", "later").expect("write");
         assert_eq!(
             (get(&data, "b"), queued(dir.path())),
             (None, 2),
@@ -228,7 +222,7 @@ mod tests {
         );
         assert_eq!((get(&data, "a1"), queued(dir.path())), (Some("bulk".into()), 0));
         ingest_one(&data, "a3");
-        put(&data, "a3", "later").expect("write");
+        data.put("a3", "later").expect("write");
         let reader = data.snapshot();
         let values: Vec<_> = reader.scan(b"", b"").map(|pair| pair.expect("scan").1).collect();
         assert_eq!(values, ["bulk", "later", "later"]);
@@ -241,7 +235,7 @@ mod tests {
         ingest_one(&data, "a1");
         // Each write exceeds the write cache's limit, so a write-back starts, and a later write waits for it.
         for key in ["x", "y"] {
-            put(&data, key, vec![0; 4 << 20]).expect("write");
+            data.put(key, vec![0; 4 << 20]).expect("write");
         }
         let mut third = WriteBatch::default();
         third.put("z", vec![0; 4 << 20]);
@@ -270,9 +264,9 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let data = open(dir.path());
         data.ingest_sst(&vec![7; 1000].into(), "a".into(), b"").expect("queueing does not validate the SST");
-        put(&data, "x", "later").expect("the write cache accepts the write");
+        data.put("x", "later").expect("the write cache accepts the write");
         assert!(data.latest_reader().get(b"a1").is_err() && data.latest_reader().get(b"a1").is_err());
-        assert!(put(&data, "y", "later").is_err(), "even a write to the write cache must fail");
+        assert!(data.put("y", "later").is_err(), "even a write to the write cache must fail");
         assert!(data.flush().is_err());
         drop(data);
         assert_eq!(get(&open(dir.path()), "x"), None, "no write after the failed SST may be durable");

@@ -70,7 +70,7 @@ fn needs_snapshot() -> EngineError {
 mod tests {
     use std::ops::ControlFlow;
 
-    use flotilla_types::{Engine, WriteBatch};
+    use flotilla_types::Engine;
 
     use super::*;
     use crate::state::engine::{DataEngine, EngineHints};
@@ -91,11 +91,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let shared = SharedResources::new(8 << 20, 64 << 20);
         let data = RocksDataEngine::open_for_test(dir.path(), &shared);
-        let put = |key: &'static str, bytes: usize| {
-            let mut batch = WriteBatch::default();
-            batch.put(key, vec![7_u8; bytes]);
-            data.write(batch).unwrap();
-        };
+        let put = |key: &'static str, bytes: usize| data.put(key, vec![7_u8; bytes]).unwrap();
         let inline = || count(&*data.inline_snapshot().unwrap());
         put("a", 1);
         put("z", 1);

@@ -406,13 +406,11 @@ mod tests {
             data.write(batch).expect("write");
         }
         data.flush().expect("flush");
-        let start = "dead-".into();
-        let end = "dead.".into();
         let mut batch = WriteBatch::default();
         batch.delete_range("dead-", "dead.");
         data.write(batch).expect("delete");
         let guard = (stage == CompactionStage::WaitingForLock).then(|| memory.compaction_lock.lock());
-        data.compact_deleted(vec![(start, end)], Box::new(|| ()));
+        data.compact_deleted(vec![("dead-".into(), "dead.".into())], Box::new(|| ()));
         drop(data);
         drop(guard);
         let data = RocksDataEngine::open_for_test(dir.path(), &memory);
@@ -479,9 +477,7 @@ mod tests {
         while sst_count() > threshold + SSTS_BETWEEN_CHECKS {
             assert!(std::time::Instant::now() < deadline, "{} SSTs remain", sst_count());
             // Inputs of a compaction that overlapped an ingestion are deleted only after the next flush.
-            let mut same = WriteBatch::default();
-            same.put(0u64.to_be_bytes().to_vec(), incompressible_bytes(0, 300));
-            data.write(same).expect("write");
+            data.put(0u64.to_be_bytes().to_vec(), incompressible_bytes(0, 300)).expect("write");
             data.flush().expect("flush");
             std::thread::sleep(std::time::Duration::from_millis(20));
         }

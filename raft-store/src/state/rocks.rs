@@ -570,6 +570,13 @@ impl RocksDataEngine {
     pub fn open_for_test(dir: &Path, shared: &SharedResources) -> Self {
         Self::open(dir, shared, &SideloadDir::default()).expect("open a data database")
     }
+
+    /// Writes one pair.
+    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), EngineError> {
+        let mut batch = WriteBatch::default();
+        batch.put(key, value);
+        self.write(batch)
+    }
 }
 
 #[cfg(test)]
@@ -729,9 +736,7 @@ mod tests {
         let shared = SharedResources::new(1 << 20, 64 << 20);
         let data = RocksDataEngine::open_for_test(dir.path(), &shared);
         for key in 0..10_000u32 {
-            let mut batch = WriteBatch::default();
-            batch.put(key.to_be_bytes().to_vec(), vec![7]);
-            data.write(batch).unwrap();
+            data.put(key.to_be_bytes().to_vec(), vec![7]).unwrap();
         }
         let cache = data.cached_db.cache.read();
         assert!(cache.immutable.is_some() || cache.flushed.is_some());
@@ -760,9 +765,7 @@ mod tests {
             ["hung", "healthy"].map(|name| RocksDataEngine::open_for_test(&dir.path().join(name), &shared));
         let _hang = hung.cached_db.writeback_lock.lock();
         for (data, bytes) in [(&hung, 1 << 20), (&healthy, 5 << 20)] {
-            let mut batch = WriteBatch::default();
-            batch.put(key(1), vec![7_u8; bytes]);
-            data.write(batch).unwrap();
+            data.put(key(1), vec![7_u8; bytes]).unwrap();
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let wait = healthy.wait_for_memory().expect("the budget is exceeded");
@@ -775,9 +778,7 @@ mod tests {
         let data = RocksDataEngine::open_for_test(dir.path(), &SharedResources::new(1 << 20, 64 << 20));
         data.set_bulk_loading(true);
         for iteration in 0..600u32 {
-            let mut batch = WriteBatch::default();
-            batch.put(iteration.to_be_bytes().to_vec(), vec![7; 20_000]);
-            data.write(batch).unwrap();
+            data.put(iteration.to_be_bytes().to_vec(), vec![7; 20_000]).unwrap();
             assert!(data.cached_db.cache.read().active.bytes() <= 2 * BULK_LOAD_CACHE_BYTES_MAX);
         }
         data.set_bulk_loading(false);
@@ -793,9 +794,7 @@ mod tests {
         let databases: Vec<RocksDataEngine> = (0..4).map(open).collect();
         assert_eq!(shared.write_cache_bytes_max(), 4 << 20);
         for iteration in 0..4000u32 {
-            let mut batch = WriteBatch::default();
-            batch.put(iteration.to_be_bytes().to_vec(), vec![7; 20_000]);
-            databases[0].write(batch).unwrap();
+            databases[0].put(iteration.to_be_bytes().to_vec(), vec![7; 20_000]).unwrap();
             let cache = databases[0].cached_db.cache.read();
             let older = cache.immutable.as_ref().or(cache.flushed.as_ref()).map_or(0, |older| older.bytes());
             // The older generation may hold twice the limit plus the write that rotated it. The active one
