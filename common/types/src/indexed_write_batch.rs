@@ -29,9 +29,8 @@ pub struct IndexedWriteBatch<'a> {
 }
 
 /// Whether the command being applied came with a sideloaded SST (see [`crate::state_machine::Sideloaded`]).
-#[derive(Clone, PartialEq, Eq, Default)]
+#[derive(Clone, PartialEq, Eq)]
 enum SideloadState {
-    #[default]
     None,
     Offered,
     /// The command accepted the SST. Holds the common prefix of its keys.
@@ -123,31 +122,16 @@ impl<'a> IndexedWriteBatch<'a> {
         self.writes.insert(key.into(), None);
     }
 
-    /// Deletes the keys with `start <= key < end` when the batch is written, before its point writes are
-    /// applied.
+    /// Discards the pending point writes with `start <= key < end`, and deletes that range when the batch is
+    /// written.
     ///
-    /// Reads through this overlay still see those keys, so no later command of the batch may read them.
-    pub fn defer_delete_range(&mut self, start: impl Into<Bytes>, end: impl Into<Bytes>) {
-        self.range_deletes.push((start.into(), end.into()));
-    }
-
-    /// Like [`IndexedWriteBatch::defer_delete_range`], but also discards the pending point writes in the
-    /// range. No later command of the batch may read or write those keys.
+    /// Reads through this overlay still see the stored keys, so no later command of the batch may read or
+    /// write keys in the range.
     pub fn discard_and_delete_range(&mut self, start: impl Into<Bytes>, end: impl Into<Bytes>) {
         let start = start.into();
         let end = end.into();
         self.writes.retain(|key, _| *key < start || *key >= end);
-        self.defer_delete_range(start, end);
-    }
-
-    /// Returns the number of pending point writes.
-    pub fn len(&self) -> usize {
-        self.writes.len()
-    }
-
-    /// Returns whether there are no pending point writes or range deletes.
-    pub fn is_empty(&self) -> bool {
-        self.writes.is_empty() && self.range_deletes.is_empty()
+        self.range_deletes.push((start, end));
     }
 
     /// Returns the pending writes as one batch: first the range deletes, then each key once, in insertion
