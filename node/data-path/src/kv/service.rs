@@ -21,7 +21,6 @@ use flotilla_types::limits::{SCAN_ROWS_MAX, SHARDS_MAX};
 use flotilla_types::{GroupId, ShardId};
 use futures::Stream;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::command_handler::CommandHandler;
@@ -32,8 +31,6 @@ use crate::shard_move::source;
 
 /// The number of rows in a scan page if the request sets no limit.
 const PAGE_ROWS_DEFAULT: usize = 1000;
-/// The maximum number of chunks in one `GetShardsData` stream.
-const CHUNKS_MAX: u32 = 1024;
 
 /// Implements `ShardKvService`.
 pub struct KvHandler {
@@ -150,20 +147,10 @@ impl ShardKvService for KvHandler {
         request: Request<GetShardsDataRequest>,
     ) -> Result<Response<Self::GetShardsDataStream>, Status> {
         let request = request.into_inner();
-        let chunks = request.chunks_max.clamp(1, CHUNKS_MAX) as usize;
-        // Each chunk carries the cursor of the next one. The stream ends after the final chunk or a refusal.
-        let group = self.context.replicas.shard_group(GroupId(request.gid));
-        let start = (self.context.clone(), group, Some(request));
-        let responses = stream::unfold(start, |(context, group, request)| async move {
-            let mut request = request?;
-            let response = source::get_shards_data(&context, group.clone(), &request).await;
-            let next = next_cursor(&response).map(|cursor| {
-                request.cursor = Some(cursor);
-                request
-            });
-            Some((Ok(response), (context, group, next)))
-        });
-        Ok(Response::new(Box::pin(responses.take(chunks))))
+        let context = self.context.clone();
+        let group = context.replicas.shard_group(GroupId(request.gid));
+        let response = async move { Ok(source::get_shards_data(&context, group, &request).await) };
+        Ok(Response::new(Box::pin(stream::once(response))))
     }
 
     async fn delete_shards_data(
@@ -222,14 +209,6 @@ impl ShardKvService for KvHandler {
         };
         Ok(Response::new(response))
     }
-}
-
-fn next_cursor(response: &GetShardsDataResponse) -> Option<flotilla_proto::kv_v1::TransferCursor> {
-    if response.code() != Code::Ok {
-        return None;
-    }
-    let chunk = flotilla_proto::kv_v1::Chunk::decode(response.chunk.clone()).ok()?;
-    if chunk.last.is_some() { None } else { chunk.next }
 }
 
 /// Reads one page, for the `Scan` RPC or for a command stream.
