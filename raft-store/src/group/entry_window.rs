@@ -7,8 +7,11 @@
 
 use std::time::Duration;
 
-use super::options::GroupLimits;
-
+/// The usual number of entries in flight. Further commands queue up and share the next entry.
+pub(super) const ENTRIES_IN_FLIGHT: usize = 2;
+/// The target maximum size of a log entry. A larger proposal gets an entry of its own. The window is not
+/// widened while this many bytes are in flight.
+pub(super) const ENTRY_BYTES: usize = 1024 * 1024;
 /// The window to a distant quorum has one entry for each such part of the round trip.
 const ENTRY_INTERVAL: Duration = Duration::from_millis(2);
 /// The largest window to a distant quorum.
@@ -17,30 +20,19 @@ const DISTANT_ENTRIES_MAX: u128 = 16;
 const LATENCY_SAMPLES: u32 = 8;
 
 /// The size and the recent latency of one group's entries in flight.
+#[derive(Default)]
 pub(super) struct EntryWindow {
-    usual_entries: usize,
-    /// The window is not widened while this many bytes are in flight.
-    bytes_max: usize,
     bytes: usize,
     commit_latency: Duration,
 }
 
 impl EntryWindow {
-    pub fn new(limits: &GroupLimits) -> Self {
-        Self {
-            usual_entries: limits.entries_in_flight_max,
-            bytes_max: limits.entry_bytes,
-            bytes: 0,
-            commit_latency: Duration::ZERO,
-        }
-    }
-
     /// Returns how many entries may be in flight if `round_trip` is what limits the group. Returns `None` if
     /// the usual limit applies.
     pub fn widened(&self, round_trip: Duration) -> Option<usize> {
         let entries = (round_trip.as_micros() / ENTRY_INTERVAL.as_micros()).min(DISTANT_ENTRIES_MAX) as usize;
-        let is_congested = self.commit_latency > round_trip * 3 / 2 || self.bytes >= self.bytes_max;
-        (entries > self.usual_entries && !is_congested).then_some(entries)
+        let is_congested = self.commit_latency > round_trip * 3 / 2 || self.bytes >= ENTRY_BYTES;
+        (entries > ENTRIES_IN_FLIGHT && !is_congested).then_some(entries)
     }
 
     /// Records the proposal of an entry with `bytes` bytes.
@@ -60,7 +52,7 @@ mod tests {
     use super::*;
 
     fn widened(round_trip_ms: u64, commit_ms: u64, bytes_in_flight: usize) -> Option<usize> {
-        let mut window = EntryWindow::new(&GroupLimits::default());
+        let mut window = EntryWindow::default();
         for _ in 0..100 {
             window.on_sent(100_000);
             window.on_completed(100_000, Duration::from_millis(commit_ms));
@@ -75,6 +67,6 @@ mod tests {
         assert_eq!(widened(150, 155, 0), Some(16));
         assert_eq!(widened(5, 6, 0), None, "a near quorum");
         assert_eq!(widened(20, 35, 0), None, "slow commits");
-        assert_eq!(widened(20, 25, GroupLimits::default().entry_bytes), None, "large entries");
+        assert_eq!(widened(20, 25, ENTRY_BYTES), None, "large entries");
     }
 }

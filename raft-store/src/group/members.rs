@@ -11,6 +11,7 @@ use openraft::{ChangeMembers, Instant, RaftMetrics};
 
 use super::log_reversion::MemberLog;
 use super::propose::leader_hint;
+use super::read::READ_TIMEOUT;
 use super::status::Role;
 use super::{Group, log_reversion};
 use crate::code_probe;
@@ -24,6 +25,8 @@ use crate::transport::snapshot::RESUME_TIMEOUT;
 /// The most entries that the target of a leader transfer may have left to receive and apply. Entries in
 /// flight reach the target before it campaigns.
 pub const LEADER_LAG_MAX: u64 = 1000;
+/// How long a leader transfer waits for the new leader, for example during a graceful shutdown.
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// A group's Raft membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -172,15 +175,14 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Returns whether a quorum confirmed that this replica was the leader at some point after the call
-    /// began. Waits at most `read_ms_max`.
+    /// began. Waits at most as long as a read.
     pub async fn confirm_leadership(&self) -> bool {
-        let timeout = Duration::from_millis(self.inner.timings.read_ms_max);
         let confirmed = self.inner.reads.leadership.confirm();
-        matches!(tokio::time::timeout(timeout, confirmed).await, Ok(Ok(_)))
+        matches!(tokio::time::timeout(READ_TIMEOUT, confirmed).await, Ok(Ok(_)))
     }
 
     /// Transfers leadership to `member`. Returns `true` once another member is known to be the leader, or
-    /// `false` after `leader_transfer_ms_max`. Returns `true` at once if `member` is this replica.
+    /// `false` after `TRANSFER_TIMEOUT`. Returns `true` at once if `member` is this replica.
     ///
     /// The target is checked first, because the leader stops accepting proposals when a transfer starts,
     /// whether or not the target takes over.
@@ -204,13 +206,13 @@ impl<M: StateMachine> Group<M> {
             return Err(MembershipError::Refused(message));
         }
         start_transfer(self.raft(), &self.inner.peers, member).await?;
-        let timeout = Duration::from_millis(self.inner.timings.leader_transfer_ms_max);
         // The new leader is known once its first append has arrived.
         let has_new_leader = |current: &super::status::RaftState| {
             current.role != Role::Leader
                 && current.leader.as_ref().is_some_and(|(id, _)| *id != self.id().member)
         };
-        let transferred = match tokio::time::timeout(timeout, raft_state.wait_for(has_new_leader)).await {
+        let new_leader = raft_state.wait_for(has_new_leader);
+        let transferred = match tokio::time::timeout(TRANSFER_TIMEOUT, new_leader).await {
             Ok(result) => result.map(|_| true).map_err(|_| MembershipError::Stopped)?,
             Err(_) => false,
         };

@@ -1,7 +1,6 @@
 //! Opens a replica: recovers its log and data, checks that they are consistent, and starts its tasks.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use flotilla_env::failpoints::Failpoints;
 use flotilla_env::memory::Share;
@@ -90,8 +89,7 @@ impl<M: StateMachine> Group<M> {
         );
         spawner.spawn(proposal_task);
         let leadership = LeadershipCheck::new(raft.clone(), peers.clone(), raft_state.clone(), role.clone());
-        let (reads, read_task) =
-            ReadQueue::new(leadership, replica.clone(), &limits, &timings, spawner.clone());
+        let (reads, read_task) = ReadQueue::new(leadership, replica.clone(), spawner.clone());
         spawner.spawn(read_task);
         spawner.spawn(run_range_gc(replica.clone(), stagger_phase(id.member), limits.staggered_gc_bytes_min));
         let compactor = LogCompactor {
@@ -115,7 +113,6 @@ impl<M: StateMachine> Group<M> {
             stager: SideloadStager::default(),
             space: store.space.clone(),
             incoming_snapshot: Default::default(),
-            chunk_timeout: Duration::from_millis(timings.snapshot_chunk_ms_max),
             leader_contact: LastContact::default(),
             vote_requested: LastContact::default(),
             closed_streams: watch::Sender::new(0),

@@ -6,6 +6,7 @@ use flotilla_types::limits::COMMAND_BYTES_MAX;
 use super::force::ForcedMembership;
 use crate::error::StoreError;
 use crate::ids::ReplicaId;
+use crate::transport::snapshot::INSTALL_TIMEOUT;
 
 /// Options for [`crate::Group::open`].
 #[derive(Clone)]
@@ -47,18 +48,9 @@ pub struct RaftTimings {
     pub election_ms_max: u64,
     /// For how long an AppendEntries request may make no progress. Replication then starts again.
     pub append_ms_max: u64,
-    /// The longest gap between two chunks before the stream of a snapshot counts as interrupted.
-    pub snapshot_chunk_ms_max: u64,
-    /// The timeout for a follower to install a received snapshot. An allowance for verifying the snapshot,
-    /// proportional to its size, is added.
-    pub snapshot_install_ms_max: u64,
     /// The timeout of a proposal. It applies separately to the time in the queue and to the wait for the
     /// commit. The latter is extended while large entries are in flight to the followers.
     pub propose_ms_max: u64,
-    /// The timeout for a read to confirm leadership with a quorum and for its read index to be applied.
-    pub read_ms_max: u64,
-    /// How long a leader transfer waits for the new leader, for example during a graceful shutdown.
-    pub leader_transfer_ms_max: u64,
     /// The longest interval for which a leader with many concurrent writers delays a small entry, so that
     /// more writes can join it. It is multiplied by the number of waiting groups, up to 8. 0 disables
     /// lingering.
@@ -117,11 +109,7 @@ impl Default for RaftTimings {
             election_ms_min: 300,
             election_ms_max: 650,
             append_ms_max: 2_000,
-            snapshot_chunk_ms_max: 10_000,
-            snapshot_install_ms_max: 600_000,
             propose_ms_max: 5_000,
-            read_ms_max: 3_000,
-            leader_transfer_ms_max: 1_500,
             linger_ms_max: 3,
         }
     }
@@ -137,22 +125,13 @@ pub(crate) fn large_work_time(bytes: usize) -> std::time::Duration {
 /// Size limits of one group's entries, queues and log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupLimits {
-    /// The target maximum size of a log entry. A larger proposal gets an entry of its own.
-    pub entry_bytes: usize,
-    /// The maximum number of commands batched into one entry. A single proposal is never split.
-    pub entry_commands_max: usize,
     /// The maximum encoded size of one proposal, including its SST, unless it needs cluster version 2.
     pub command_bytes_max: usize,
-    /// The maximum number of entries in flight. Further commands queue up and share the next entry.
-    /// A leader whose quorum is distant may have more small entries in flight.
-    pub entries_in_flight_max: usize,
     /// The maximum number of queued proposals.
     pub queue_proposals_max: usize,
     /// The maximum total size of the proposals that are queued or in flight. All groups of a node together
     /// are also limited by its share of memory for proposals.
     pub queue_bytes_max: usize,
-    /// The maximum number of queued reads.
-    pub queue_reads_max: usize,
     /// The capacity of the in-memory cache of the newest log entries.
     pub entry_cache_bytes_max: usize,
     /// The number of entries applied since the last snapshot that triggers a new one. Some members take their
@@ -177,13 +156,9 @@ pub struct GroupLimits {
 impl Default for GroupLimits {
     fn default() -> Self {
         Self {
-            entry_bytes: 1024 * 1024,
-            entry_commands_max: 1024,
             command_bytes_max: COMMAND_BYTES_MAX,
-            entries_in_flight_max: 2,
             queue_proposals_max: 8192,
             queue_bytes_max: 64 * 1024 * 1024,
-            queue_reads_max: 65_536,
             entry_cache_bytes_max: 16 * 1024 * 1024,
             snapshot_entries: 100_000,
             snapshot_log_bytes: 32 * 1024 * 1024,
@@ -213,7 +188,7 @@ pub(crate) fn raft_config(name: String, timings: &RaftTimings) -> Result<openraf
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1024,
         max_payload_entries: 1024,
-        install_snapshot_timeout: timings.snapshot_install_ms_max,
+        install_snapshot_timeout: INSTALL_TIMEOUT.as_millis() as u64,
         // The initial delay after a replication failure, doubled on each further failure. Keep it short: it
         // precedes the first request of the next stream, so if another member is down, all writes wait for
         // it. `transport::replication` has its own backoff for unreachable peers.

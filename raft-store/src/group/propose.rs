@@ -1,6 +1,6 @@
 //! The write path: batches proposals into log entries.
 //!
-//! At most `entries_in_flight_max` entries are in flight. Commands that arrive meanwhile are queued and share
+//! At most [`ENTRIES_IN_FLIGHT`] entries are in flight. Commands that arrive meanwhile are queued and share
 //! the next entry. An idle group proposes at once; a busy one may delay a small entry ([`super::linger`]).
 //! A leader with a distant quorum has more entries in flight instead ([`super::entry_window`]).
 //!
@@ -33,7 +33,7 @@ use prost::Message;
 use tokio::sync::{Notify, RwLock, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::entry_window::EntryWindow;
+use super::entry_window::{ENTRIES_IN_FLIGHT, ENTRY_BYTES, EntryWindow};
 use super::linger::{Linger, NodeLinger};
 use super::options::{GroupLimits, large_work_time};
 use super::outage::{Outage, OutageReporter};
@@ -46,6 +46,9 @@ use crate::raft_types::{C, Commands, Raft};
 use crate::state::view::Replica;
 use crate::store::Store;
 use crate::transport::peer_client::PeerClients;
+
+/// The maximum number of commands batched into one entry. A single proposal is never split.
+const ENTRY_COMMANDS_MAX: usize = 1024;
 
 /// The retry delay suggested in [`ProposeError::Overloaded`].
 const RETRY_AFTER_MS: u64 = 20;
@@ -115,7 +118,6 @@ impl<M: StateMachine> ProposalQueue<M> {
         let (queue, receiver) = mpsc::channel(limits.queue_proposals_max.max(1));
         let group_memory = Resource::new(limits.queue_bytes_max);
         let timeout = Duration::from_millis(peers.timings.propose_ms_max);
-        let limits = limits.clone();
         let writer = store.writer.clone();
         let faults = peers.faults.clone();
         let node_memory = store.memory().pool(Share::Proposals).clone();
@@ -131,8 +133,7 @@ impl<M: StateMachine> ProposalQueue<M> {
             writer,
             faults,
         };
-        let batcher =
-            ProposalBatcher { raft, receiver, pending: VecDeque::new(), limits, timeout, peers, outages };
+        let batcher = ProposalBatcher { raft, receiver, pending: VecDeque::new(), timeout, peers, outages };
         let permits = proposals.permits.clone();
         (proposals, batcher.run(permits, store.linger.clone(), store.writer.metrics.clone()))
     }
@@ -259,7 +260,6 @@ struct ProposalBatcher<M: StateMachine> {
     /// Proposals taken from the queue for the next entry. They are lingering, or did not fit into the
     /// previous entry.
     pending: VecDeque<Proposal<M>>,
-    limits: GroupLimits,
     timeout: Duration,
     peers: PeerClients,
     outages: OutageReporter<M>,
@@ -275,13 +275,12 @@ impl<M: StateMachine> ProposalBatcher<M> {
         let linger_max = Duration::from_millis(self.peers.timings.linger_ms_max);
         let mut linger = Linger::new(node_linger.clone(), linger_max);
         let mut in_flight = FuturesUnordered::new();
-        let in_flight_max = self.limits.entries_in_flight_max.max(1);
-        let mut window = EntryWindow::new(&self.limits);
+        let mut window = EntryWindow::default();
         let mut sent_at = Instant::now();
         loop {
             let round_trip = self.peers.round_trips.to_quorum();
             let widened = window.widened(round_trip);
-            let has_capacity = in_flight.len() < widened.unwrap_or(in_flight_max);
+            let has_capacity = in_flight.len() < widened.unwrap_or(ENTRIES_IN_FLIGHT);
             let released = node_linger.released();
             let deadline = match widened {
                 // The second half of the window is paced. If a burst filled it, later writes would wait for a
@@ -366,8 +365,8 @@ impl<M: StateMachine> ProposalBatcher<M> {
             } else if !proposal.reply.is_closed() {
                 let fits = !tiny
                     && proposal.sst.is_empty()
-                    && bytes + proposal.bytes <= self.limits.entry_bytes
-                    && commands + proposal.commands.len() <= self.limits.entry_commands_max;
+                    && bytes + proposal.bytes <= ENTRY_BYTES
+                    && commands + proposal.commands.len() <= ENTRY_COMMANDS_MAX;
                 if !fits && !entry.is_empty() {
                     self.pending.push_front(proposal);
                     break;

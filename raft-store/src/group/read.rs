@@ -26,7 +26,6 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::options::{GroupLimits, RaftTimings};
 use super::status::{RaftState, Role};
 use crate::error::{ReadError, error_chain};
 use crate::raft_types::{Raft, Vote};
@@ -36,6 +35,9 @@ use crate::transport::leader_check::sender::Check;
 use crate::transport::peer_client::PeerClients;
 use crate::transport::read_index_acks::{has_quorum, minimal_quorum};
 
+/// The timeout for a read to confirm leadership with a quorum and for its read index to be applied.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(3);
+const QUEUED_READS_MAX: usize = 65_536;
 const RETRY_AFTER_MS: u64 = 20;
 /// The interval at which a round asks all voters, to find the fastest ones again.
 const PREFERRED_QUORUM_AGE_MAX: Duration = Duration::from_secs(1);
@@ -64,18 +66,11 @@ impl ReadQueue {
     pub fn new<M: StateMachine>(
         leadership: Arc<LeadershipCheck>,
         replica: Arc<Replica<M>>,
-        limits: &GroupLimits,
-        timings: &RaftTimings,
         spawner: Spawner,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let (queue, receiver) = mpsc::channel(limits.queue_reads_max.max(1));
-        let timeout = Duration::from_millis(timings.read_ms_max);
-        let executor = ReadExecutor {
-            leadership: leadership.clone(),
-            replica,
-            timeout,
-            mutant_lease: Default::default(),
-        };
+        let (queue, receiver) = mpsc::channel(QUEUED_READS_MAX);
+        let executor =
+            ReadExecutor { leadership: leadership.clone(), replica, mutant_lease: Default::default() };
         (Self { queue, leadership }, run(executor, receiver, spawner))
     }
 
@@ -286,7 +281,6 @@ impl LeadershipCheck {
 struct ReadExecutor<M: StateMachine> {
     leadership: Arc<LeadershipCheck>,
     replica: Arc<Replica<M>>,
-    timeout: Duration,
     /// For [`Mutant::LateAckConfirmsRead`] only: the term and the end of its lease.
     mutant_lease: parking_lot::Mutex<Option<(u64, Instant)>>,
 }
@@ -310,7 +304,7 @@ impl<M: StateMachine> ReadExecutor<M> {
         if mutants::is_injected(Mutant::StaleRead) {
             return Ok(());
         }
-        let confirmed = tokio::time::timeout(self.timeout, async {
+        let confirmed = tokio::time::timeout(READ_TIMEOUT, async {
             let index = self.leadership.confirm().await?;
             let mut applied = self.replica.applied_next.subscribe();
             let reached = applied.wait_for(|next| *next > index).await;

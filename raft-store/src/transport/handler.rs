@@ -53,7 +53,6 @@ pub(crate) struct GroupHandler {
     /// The disk whose pressure is reported in append replies, and on which a snapshot must fit.
     pub space: Arc<DiskSpace>,
     pub incoming_snapshot: IncomingSnapshot,
-    pub chunk_timeout: Duration,
     /// When this replica last accepted an append or a heartbeat from a leader.
     pub leader_contact: LastContact,
     /// When a candidate last requested a vote. Pre-votes do not count.
@@ -312,7 +311,7 @@ impl GroupHandler {
         let data = tokio::select! {
             biased;
             () = self.stop.cancelled() => return Err(stopped_status("shut down")),
-            data = self.incoming_snapshot.receive(receiver, &mut frames, self.chunk_timeout) => data?,
+            data = self.incoming_snapshot.receive(receiver, &mut frames) => data?,
         };
         let term_changes = blocking(|| self.replica.verify_snapshot(&data, &self.stop)).map_err(|error| {
             if self.stop.is_cancelled() {

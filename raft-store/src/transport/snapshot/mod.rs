@@ -22,5 +22,10 @@ use std::time::Duration;
 pub(crate) mod recv;
 pub(crate) mod send;
 
+/// The longest gap between two chunks before a stream counts as interrupted.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a follower to install a received snapshot. The sender adds an allowance for verifying the
+/// snapshot, proportional to its size.
+pub(crate) const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// For how long an interrupted transfer waits for the other end.
 pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(60);

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
-use super::RESUME_TIMEOUT;
+use super::{CHUNK_TIMEOUT, RESUME_TIMEOUT};
 use crate::blocking::blocking;
 use crate::convert;
 use crate::files::{File, OpenMode};
@@ -63,18 +63,17 @@ impl IncomingSnapshot {
         (receiver.begin == *begin).then_some(receiver)
     }
 
-    /// Receives the remaining chunks. `timeout` applies to each frame. Dropping the returned handle deletes
-    /// the directory, unless the snapshot was installed.
+    /// Receives the remaining chunks. Dropping the returned handle deletes the directory, unless the snapshot
+    /// was installed.
     ///
     /// If the stream fails, the files are kept for the next one. Call [`Self::expire_partial`] then.
     pub async fn receive(
         &self,
         mut receiver: SnapshotReceiver,
         frames: &mut Streaming<pb::SnapshotFrame>,
-        timeout: Duration,
     ) -> Result<SnapshotHandle, Status> {
         let interruption = loop {
-            let frame = match tokio::time::timeout(timeout, frames.message()).await {
+            let frame = match tokio::time::timeout(CHUNK_TIMEOUT, frames.message()).await {
                 Ok(Ok(frame)) => frame.and_then(|frame| frame.frame),
                 Ok(Err(status)) => break status,
                 Err(_) => break Status::deadline_exceeded("timed out waiting for a snapshot chunk"),

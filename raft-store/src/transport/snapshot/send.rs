@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::RESUME_TIMEOUT;
+use super::{CHUNK_TIMEOUT, INSTALL_TIMEOUT, RESUME_TIMEOUT};
 use crate::blocking::blocking;
 use crate::convert;
 use crate::files::{File, OpenMode};
@@ -105,8 +105,7 @@ impl<'a> Transfer<'a> {
 
     fn install_timeout(&self) -> Duration {
         let bytes: u64 = self.files.iter().map(|(_, bytes)| bytes).sum();
-        Duration::from_millis(self.peer_client.timings().snapshot_install_ms_max)
-            + Duration::from_secs(bytes / VERIFY_BYTES_PER_SECOND)
+        INSTALL_TIMEOUT + Duration::from_secs(bytes / VERIFY_BYTES_PER_SECOND)
     }
 
     /// Sends streams until the follower has installed the snapshot, and returns its vote.
@@ -164,8 +163,7 @@ impl<'a> Transfer<'a> {
         let mut client = self.peer_client.client(ConnectionClass::Bulk)?;
         let frames = stream::iter([pb::SnapshotFrame { frame: Some(Frame::Query(self.begin.clone())) }]);
         let call: BoxFuture<'static, _> = Box::pin(async move { client.install_snapshot(frames).await });
-        let timeout = Duration::from_millis(self.peer_client.timings().snapshot_chunk_ms_max);
-        match tokio::time::timeout(timeout, call).await {
+        match tokio::time::timeout(CHUNK_TIMEOUT, call).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             // A follower of release 0.1.0 refuses fields that it does not know. An id of 0 is not encoded.
             Ok(Err(status)) if status.code() == Code::InvalidArgument => {
@@ -173,7 +171,7 @@ impl<'a> Transfer<'a> {
                 Ok(pb::SnapshotReply::default())
             }
             Ok(Err(status)) => Err(rpc_error(&status).into()),
-            Err(_) => Err(self.peer_client.timeout_error(RPCTypes::InstallSnapshot, timeout).into()),
+            Err(_) => Err(self.peer_client.timeout_error(RPCTypes::InstallSnapshot, CHUNK_TIMEOUT).into()),
         }
     }
 
@@ -246,13 +244,12 @@ async fn wait_for_stall(
     progress: &TransferProgress,
     install_timeout: Duration,
 ) -> StreamingError<C> {
-    let chunk_timeout = Duration::from_millis(peer_client.timings().snapshot_chunk_ms_max);
     let started = Instant::now();
     let mut installing = None;
     loop {
         let (since, timeout) = match *progress.last_frame_at.lock() {
-            None => (started, chunk_timeout),
-            Some(Some(sent_at)) => (sent_at, chunk_timeout),
+            None => (started, CHUNK_TIMEOUT),
+            Some(Some(sent_at)) => (sent_at, CHUNK_TIMEOUT),
             Some(None) => (*installing.get_or_insert_with(Instant::now), install_timeout),
         };
         if peer_client.peers.snapshot_progress.take_abandoned(peer_client.target) {
@@ -262,7 +259,7 @@ async fn wait_for_stall(
         if deadline <= Instant::now() {
             return peer_client.timeout_error(RPCTypes::InstallSnapshot, timeout).into();
         }
-        tokio::time::sleep_until(deadline.min(Instant::now() + chunk_timeout / 4)).await;
+        tokio::time::sleep_until(deadline.min(Instant::now() + CHUNK_TIMEOUT / 4)).await;
     }
 }
 
