@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use flotilla_types::{MemberId, StateMachine};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::VoteRequest;
 use openraft::{ChangeMembers, ServerState};
 use tokio::time::sleep_until;
 
@@ -24,7 +23,7 @@ use super::Group;
 use super::heartbeat::aligned_deadline;
 use crate::ids::Peer;
 use crate::raft_types::{LogId, Raft, Vote};
-use crate::transport::peer_client::{MemberProgress, PeerClients, Traffic, VoteKind};
+use crate::transport::peer_client::{MemberProgress, PeerClients, Traffic};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -97,14 +96,8 @@ pub(crate) async fn query_member_log(
     peer: &Peer,
     vote: Vote,
 ) -> Option<MemberLog> {
-    // A pre-vote changes no state on the member, and its reply carries the last log id whether or not it is
-    // granted.
-    let request = VoteRequest::new(Vote::new(vote.leader_id.term, peers.local.member), None);
-    let (reply, progress) = peers
-        .client_for(member, peer, Traffic::Control)
-        .request_vote(request, VoteKind::PreVote)
-        .await
-        .ok()?;
+    let client = peers.client_for(member, peer, Traffic::Control);
+    let (reply, progress) = client.query_state(vote.leader_id.term).await.ok()?;
     // While the member follows this leader, it never legitimately truncates entries that it acknowledged to
     // it.
     (reply.vote == vote).then_some(MemberLog { last: reply.last_log_id, progress })

@@ -171,7 +171,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns how long a member may go without replying before the leader considers it inactive.
     pub fn member_timeout(&self) -> Duration {
-        Duration::from_millis(3 * self.inner.timings.election_ms_max)
+        Duration::from_millis(3 * self.inner.peers.timings.election_ms_max)
     }
 
     /// Returns whether a quorum confirmed that this replica was the leader at some point after the call

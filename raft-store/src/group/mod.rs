@@ -49,7 +49,6 @@ use crate::transport::clock_skew::SkewStatus;
 use crate::transport::handler::GroupHandler;
 use crate::transport::peer_client::PeerClients;
 
-mod actions;
 pub(crate) mod commit_delay;
 mod commit_index;
 mod corrupt_snapshot;
@@ -79,7 +78,7 @@ mod ticks;
 
 use log_compaction::{LogCompactor, PurgeOutcome};
 use members::Members;
-use options::{GroupLimits, RaftTimings};
+use options::GroupLimits;
 use propose::ProposalQueue;
 use read::ReadQueue;
 use status::{RaftState, Role};
@@ -109,7 +108,6 @@ pub(crate) struct GroupInner<M: StateMachine> {
     pub raft: Raft,
     pub replica: Arc<Replica<M>>,
     pub log: Arc<ReplicaLog>,
-    pub timings: RaftTimings,
     peers: PeerClients,
     limits: GroupLimits,
     proposals: ProposalQueue<M>,
@@ -278,7 +276,11 @@ impl<M: StateMachine> Group<M> {
                 })
             })
         });
-        Ok((applied, result.map_err(|error| read::fail(replica, &error))?, bytes))
+        let result = result.map_err(|error| {
+            replica.fail(&error);
+            ReadError::Failed(error_chain(&error))
+        })?;
+        Ok((applied, result, bytes))
     }
 
     /// Calls `read` with the state machine and a read snapshot of its data, both at the same applied index.
@@ -296,6 +298,13 @@ impl<M: StateMachine> Group<M> {
     /// Returns the actions that the applied state requires; see [`StateMachine::actions`].
     pub fn actions(&self) -> Vec<M::Action> {
         self.machine().actions()
+    }
+
+    /// Returns a channel that changes whenever [`Group::actions`] may have changed. Unlike [`Group::watch`],
+    /// it stays silent for the entries that [leave the actions as they
+    /// are](flotilla_types::PerformanceHints::has_same_actions), such as most writes.
+    pub fn watch_actions(&self) -> watch::Receiver<()> {
+        self.inner.replica.actions_changed.subscribe()
     }
 
     /// Returns whether this replica considers itself the leader. A partitioned leader may already have been
@@ -325,7 +334,7 @@ impl<M: StateMachine> Group<M> {
         if let Some(now_ms) = try_timestamp() {
             return now_ms;
         }
-        let timeout = Duration::from_millis(self.inner.timings.election_ms_max);
+        let timeout = Duration::from_millis(self.inner.peers.timings.election_ms_max);
         tokio::time::timeout(timeout, self.inner.peers.clocks.wait_until(try_timestamp)).await.unwrap_or(0)
     }
 
@@ -334,7 +343,7 @@ impl<M: StateMachine> Group<M> {
     ///
     /// In contrast, [`RaftState::leader`] keeps the last known leader indefinitely on a partitioned replica.
     pub fn leader(&self) -> Option<LeaderInfo> {
-        let timeout = self.inner.timings.quorum_timeout();
+        let timeout = self.inner.peers.timings.quorum_timeout();
         let is_live = match self.is_leader() {
             true => self.has_recent_quorum_ack(timeout),
             false => self.inner.handler.leader_contact.is_within(timeout),
@@ -364,7 +373,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns whether this replica is a follower that has missed a heartbeat from its leader.
     pub fn is_leader_silent(&self) -> bool {
-        let timeout = Duration::from_millis(self.inner.timings.leader_silence_ms_max());
+        let timeout = Duration::from_millis(self.inner.peers.timings.leader_silence_ms_max());
         let is_follower = self.inner.raft_state.borrow().role == Role::Follower;
         is_follower && !self.inner.handler.leader_contact.is_within(timeout)
     }

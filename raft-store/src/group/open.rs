@@ -104,7 +104,6 @@ impl<M: StateMachine> Group<M> {
         let handler = Arc::new(GroupHandler {
             raft: raft.clone(),
             replica: replica.clone(),
-            clock: env.clock.clone(),
             peers: peers.clone(),
             append_permits: Semaphore::new(PENDING_APPENDS_MAX),
             stop: spawner.token().child_token(),
@@ -129,7 +128,6 @@ impl<M: StateMachine> Group<M> {
             raft,
             replica,
             log,
-            timings,
             peers,
             limits,
             proposals,

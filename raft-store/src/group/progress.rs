@@ -347,7 +347,7 @@ impl<M: StateMachine> Group<M> {
     /// Returns how long `member` takes to acknowledge this leader's entries, if that is as long as a stall.
     pub fn replication_delay(&self, member: MemberId) -> Option<Duration> {
         let ticks = self.inner.peers.progress.state.lock().members.get(&member)?.ticks();
-        (ticks >= stall_ticks(&self.inner.timings)).then(|| TICK * ticks)
+        (ticks >= stall_ticks(&self.inner.peers.timings)).then(|| TICK * ticks)
     }
 }
 

@@ -314,7 +314,7 @@ impl<M: StateMachine> Group<M> {
         let silence_min = match (self.has_quorum(), self.is_leader()) {
             (true, true) => self.member_timeout(),
             (true, false) => Duration::MAX,
-            (false, _) => Duration::from_millis(self.inner.timings.election_ms_min),
+            (false, _) => Duration::from_millis(self.inner.peers.timings.election_ms_min),
         };
         let membership = self.raft().server_metrics().borrow_watched().membership_config.clone();
         let others = membership.nodes().filter(|(member, _)| **member != self.id().member);

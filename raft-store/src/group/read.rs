@@ -27,7 +27,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::status::{RaftState, Role};
-use crate::error::{ReadError, error_chain};
+use crate::error::ReadError;
 use crate::raft_types::{Raft, Vote};
 use crate::state::view::Replica;
 use crate::transport::leader_check::pacer::Pacer;
@@ -329,12 +329,6 @@ impl<M: StateMachine> ReadExecutor<M> {
         }
         Ok(())
     }
-}
-
-/// Stops the replica after a query has met a storage error.
-pub(crate) fn fail<M: StateMachine>(replica: &Replica<M>, error: &flotilla_types::EngineError) -> ReadError {
-    replica.fail(error);
-    ReadError::Failed(error_chain(error))
 }
 
 fn not_leader(raft_state: &RaftState) -> ReadError {

@@ -12,13 +12,13 @@ use futures::future::join_all;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::network::{RPCOption, RaftNetworkV2};
-use openraft::raft::{TransferLeaderRequest, VoteRequest};
+use openraft::raft::TransferLeaderRequest;
 use tokio::time::{sleep, timeout};
 
 use super::members::{LEADER_LAG_MAX, start_transfer};
 use super::progress::{StallCause, TICK};
-use crate::raft_types::{LogId, Raft, Vote};
-use crate::transport::peer_client::{MemberProgress, PeerClient, PeerClients, Traffic, VoteKind};
+use crate::raft_types::{LogId, Raft};
+use crate::transport::peer_client::{MemberProgress, PeerClient, PeerClients, Traffic};
 
 /// A leader that has achieved nothing for this long steps down even if it sees no quorum for its successor,
 /// which may reach voters that the leader does not.
@@ -70,8 +70,7 @@ async fn step_down(raft: &Raft, peers: &PeerClients) {
     let clients = other_voters(raft, peers);
     let mut requests = Vec::new();
     for client in &clients {
-        let request = VoteRequest::new(Vote::new(term, peers.local.member), None);
-        requests.push(client.request_vote(request, VoteKind::PreVote));
+        requests.push(client.query_state(term));
     }
     let replies = join_all(requests).await;
     // On a hung log, openraft waits forever to save the later vote, and does not publish its new role.

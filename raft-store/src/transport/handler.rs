@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::Clock;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::mutants::{self, Mutant};
 use openraft::Snapshot;
@@ -23,7 +22,7 @@ use crate::log::replica_log::next_index;
 use crate::raft_types::{C, LogId, Payload, Raft, Vote};
 use crate::space::{DiskPressure, DiskSpace};
 use crate::state::erased::ErasedReplica;
-use crate::transport::peer_client::{PeerClients, VoteKind};
+use crate::transport::peer_client::PeerClients;
 use crate::transport::read_index_acks::accepts_leader;
 use crate::transport::sideload_staging::SideloadStager;
 use crate::transport::snapshot::recv::{IncomingSnapshot, SnapshotReceiver};
@@ -38,8 +37,6 @@ pub(crate) const PENDING_APPENDS_MAX: usize = 256;
 pub(crate) struct GroupHandler {
     pub raft: Raft,
     pub replica: Arc<dyn ErasedReplica>,
-    /// The wall clock reported in append and vote replies, for the leader's clock skew check.
-    pub clock: Arc<dyn Clock>,
     pub peers: PeerClients,
     /// One permit for each append that may await its reply.
     pub append_permits: Semaphore,
@@ -114,7 +111,10 @@ impl GroupHandler {
             self.on_leader_accepted(Instant::now());
         }
         let disk_pressure = self.space.pressure().into();
-        Some(pb::AppendReply { disk_pressure, ..convert::append_reply_to_pb(&result, self.clock.now_ms()) })
+        Some(pb::AppendReply {
+            disk_pressure,
+            ..convert::append_reply_to_pb(&result, self.peers.clock.now_ms())
+        })
     }
 
     /// The injected bug [`Mutant::AckBeforeQuorum`] acknowledges entries before they are appended to the log.
@@ -206,7 +206,7 @@ impl GroupHandler {
             vote: Some(convert::vote_to_pb(&response.vote)),
             granted: response.vote_granted,
             last_log_id: response.last_log_id.as_ref().map(convert::log_id_to_pb),
-            clock_ms: self.clock.now_ms(),
+            clock_ms: self.peers.clock.now_ms(),
             unapplied: next_index(&response.last_log_id).saturating_sub(self.replica.applied_next()),
             stalled: self.peers.progress.stall().is_some(),
             recent_delay_ms: self.peers.progress.recent_delay().as_millis().try_into().unwrap_or(u64::MAX),
@@ -237,8 +237,7 @@ impl GroupHandler {
         let peers = self.peers.clone();
         self.peers.spawner.spawn(async move {
             let term = vote.leader_id.term;
-            let request = VoteRequest::new(Vote::new(term, peers.local.member), None);
-            if leader.request_vote(request, VoteKind::PreVote).await.is_ok_and(|(_, it)| !it.is_stalled) {
+            if leader.query_state(term).await.is_ok_and(|(_, it)| !it.is_stalled) {
                 peers.quorum.on_transfer(term);
             }
         });

@@ -105,7 +105,7 @@ pub(crate) struct PeerState {
     /// The tasks of these streams run on `spawner`, which belongs to the node, so they outlive this replica.
     pub streams: Arc<PeerStreams>,
     pub spawner: Spawner,
-    /// This node's wall clock, which bounds the terms in replies.
+    /// This node's wall clock. It bounds the terms in messages, and replies report it for the skew check.
     pub clock: Arc<dyn flotilla_env::Clock>,
     pub random: Arc<dyn flotilla_env::Random>,
     pub clocks: Arc<PeerClocks>,
@@ -163,7 +163,7 @@ pub(crate) enum Traffic {
 
 /// The phase of an election that a request belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum VoteKind {
+enum VoteKind {
     /// Asks whether the member would grant its vote, and changes nothing.
     PreVote,
     /// Asks for the vote.
@@ -213,10 +213,6 @@ impl PeerClient {
         Ok(client
             .max_decoding_message_size(RAFT_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(RAFT_MESSAGE_BYTES_MAX))
-    }
-
-    pub fn timings(&self) -> &RaftTimings {
-        &self.peers.timings
     }
 
     pub fn route(&self) -> Route {
@@ -282,8 +278,15 @@ impl PeerClient {
         Ok(result?.into_inner().last_log_id.as_ref().map(convert::log_id_from_pb))
     }
 
+    /// Asks for the member's vote, last log id and progress. It sends a pre-vote, which changes no state on
+    /// the member, and whose reply has all of these whether or not it is granted.
+    pub async fn query_state(&self, term: u64) -> Result<(VoteResponse<C>, MemberProgress), RPCError<C>> {
+        let rpc = VoteRequest::new(Vote::new(term, self.peers.local.member), None);
+        self.request_vote(rpc, VoteKind::PreVote).await
+    }
+
     /// Sends a vote or pre-vote request. Returns the response and the member's progress.
-    pub async fn request_vote(
+    async fn request_vote(
         &self,
         rpc: VoteRequest<C>,
         kind: VoteKind,

@@ -66,7 +66,7 @@ where
         }
     }
     client.backoff = (client.backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
-    let timeout = Duration::from_millis(client.timings().append_ms_max);
+    let timeout = Duration::from_millis(client.peers.timings.append_ms_max);
     let timeout = client.peers.faults.choose(failpoint::EARLY_APPEND_TIMEOUT, timeout, BACKOFF_MIN);
     let resumed = client.peers.quorum.clone().wait_until_resumed();
     let mut pipeline = Some(Pipeline {

@@ -194,7 +194,7 @@ impl Recipient {
                 self.from, vote.member
             )));
         }
-        validate::check_term(vote.term, &*self.handler.clock).map_err(|error| self.reject(&error))?;
+        validate::check_term(vote.term, &*self.handler.peers.clock).map_err(|error| self.reject(&error))?;
         Ok(vote)
     }
 

@@ -5,10 +5,10 @@
 //! not make Raft Byzantine fault tolerant: a member can still send valid entries that no client asked for.
 
 use flotilla_env::Clock;
+use flotilla_env::blocking::blocking_if;
 use flotilla_proto::raft_v1 as pb;
 use openraft::raft::AppendEntriesRequest;
 
-use crate::blocking::blocking;
 use crate::convert::MalformedError;
 use crate::raft_types::{C, Commands, Membership, Payload};
 use crate::state::erased::ErasedReplica;
@@ -53,8 +53,8 @@ pub(crate) fn check_append(
         Payload::Blank => Ok(()),
         Payload::Membership(membership) => check_membership(membership),
         Payload::Normal(Commands { batch, .. }) => {
-            let decode = || replica.check_commands(batch.clone());
-            let decoded = if batch.len() > INLINE_BYTES_MAX { blocking(decode) } else { decode() };
+            let decoded =
+                blocking_if(batch.len() > INLINE_BYTES_MAX, || replica.check_commands(batch.clone()));
             let index = entry.log_id.index;
             decoded.map_err(|error| {
                 MalformedError(format!("entry {index}: {}", crate::error::error_chain(&error)))

@@ -63,8 +63,10 @@ impl AppendSenders {
             return Ok((sender.clone(), false));
         }
         let (class, timeout_ms) = match kind {
-            StreamKind::Heartbeats => (ConnectionClass::Heartbeat, peer.timings().heartbeat_reply_ms_max()),
-            _ => (ConnectionClass::Append, peer.timings().append_ms_max),
+            StreamKind::Heartbeats => {
+                (ConnectionClass::Heartbeat, peer.peers.timings.heartbeat_reply_ms_max())
+            }
+            _ => (ConnectionClass::Append, peer.peers.timings.append_ms_max),
         };
         let client = peer.client_at(&key.2, class).map_err(|error| Status::unavailable(error.to_string()))?;
         // The stream expires before a request does, so that the group's next attempt gets a new one.

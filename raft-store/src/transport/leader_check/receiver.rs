@@ -32,7 +32,7 @@ fn answer(incoming: &mut IncomingStream, checks: &[pb::LeaderCheck]) -> pb::Lead
         let hibernating_at = check.hibernating_at.as_ref().map(crate::convert::log_id_from_pb);
         replies.push_results(handler.check_leader(vote, hibernating_at));
         if replies.clock_ms == 0 {
-            replies.clock_ms = handler.clock.now_ms();
+            replies.clock_ms = handler.peers.clock.now_ms();
             replies.set_disk_pressure(handler.space.pressure());
         }
     }
