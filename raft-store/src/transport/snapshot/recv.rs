@@ -154,10 +154,7 @@ impl SnapshotReceiver {
         if crc32c::crc32c(&chunk.data) != chunk.checksum {
             return Err(Status::data_loss("checksum mismatch in a snapshot chunk"));
         }
-        let file = match self.open_file.take() {
-            Some(file) => file,
-            None => self.new_file(&self.begin.files[self.current].name)?,
-        };
+        let file = self.take_current_file()?;
         file.write_all_at(&chunk.data, self.offset)?;
         self.open_file = Some(file);
         self.offset += chunk.data.len() as u64;
@@ -165,21 +162,20 @@ impl SnapshotReceiver {
         self.sync_completed_files()
     }
 
-    fn new_file(&self, name: &str) -> std::io::Result<Box<dyn File>> {
-        self.guard.files().open(&self.guard.path().join(name), OpenMode::CreateNew)
+    /// Takes the file being written, and creates it first if necessary.
+    fn take_current_file(&mut self) -> std::io::Result<Box<dyn File>> {
+        if let Some(file) = self.open_file.take() {
+            return Ok(file);
+        }
+        let path = self.guard.path().join(&self.begin.files[self.current].name);
+        self.guard.files().open(&path, OpenMode::CreateNew)
     }
 
     /// Fsyncs the current file and advances to the next, for as long as the current file is complete. Empty
     /// files get no chunks, so they are created here.
     fn sync_completed_files(&mut self) -> Result<(), Status> {
-        while let Some(expected) = self.begin.files.get(self.current)
-            && self.offset == expected.bytes
-        {
-            let file = match self.open_file.take() {
-                Some(file) => file,
-                None => self.new_file(&expected.name)?,
-            };
-            file.sync()?;
+        while self.begin.files.get(self.current).is_some_and(|file| self.offset == file.bytes) {
+            self.take_current_file()?.sync()?;
             self.current += 1;
             self.offset = 0;
         }

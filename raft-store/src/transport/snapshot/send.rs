@@ -11,7 +11,7 @@ use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::snapshot_frame::Frame;
-use futures::{Stream, stream};
+use futures::{Stream, StreamExt, stream};
 use openraft::base::BoxFuture;
 use openraft::errors::StreamingError;
 use openraft::raft::SnapshotResponse;
@@ -81,7 +81,6 @@ pub(crate) async fn send(
 struct Transfer<'a> {
     peer_client: &'a PeerClient,
     snapshot: SnapshotHandle,
-    files: Vec<(String, u64)>,
     begin: pb::SnapshotBegin,
     /// The byte at which the latest stream started. `None` before the first stream.
     position: Option<u64>,
@@ -89,22 +88,19 @@ struct Transfer<'a> {
 
 impl<'a> Transfer<'a> {
     fn new(peer_client: &'a PeerClient, vote: Vote, snapshot: SnapshotHandle) -> io::Result<Self> {
-        let files = snapshot.files()?;
+        let files = snapshot.files()?.into_iter().map(|(name, bytes)| pb::SnapshotFile { name, bytes });
         let begin = pb::SnapshotBegin {
             route: Some(peer_client.route().into()),
             vote: Some(convert::vote_to_pb(&vote)),
             meta: Some(convert::snapshot_meta_to_pb(&snapshot.meta)),
-            files: files
-                .iter()
-                .map(|(name, bytes)| pb::SnapshotFile { name: name.clone(), bytes: *bytes })
-                .collect(),
+            files: files.collect(),
             transfer_id: peer_client.peers.random.next_u64().max(1),
         };
-        Ok(Self { peer_client, snapshot, files, begin, position: None })
+        Ok(Self { peer_client, snapshot, begin, position: None })
     }
 
     fn install_timeout(&self) -> Duration {
-        let bytes: u64 = self.files.iter().map(|(_, bytes)| bytes).sum();
+        let bytes: u64 = self.begin.files.iter().map(|file| file.bytes).sum();
         INSTALL_TIMEOUT + Duration::from_secs(bytes / VERIFY_BYTES_PER_SECOND)
     }
 
@@ -189,18 +185,20 @@ impl<'a> Transfer<'a> {
             );
         }
         let mut client = self.peer_client.client(ConnectionClass::Bulk)?;
+        let progress = Arc::new(TransferProgress::default());
         let reader = ChunkReader {
             snapshot: self.snapshot.clone(),
-            files: self.files.clone(),
+            files: self.begin.files.clone(),
             file: 0,
             offset: position,
             open_file: None,
             faults: peers.faults.clone(),
             pacer: Pacer { client: client.clone(), window: Window::default(), sent_bytes: 0 },
+            limiter: peers.snapshot_limiter.clone(),
             prepaid_bytes: 0,
+            progress: progress.clone(),
         };
-        let progress = Arc::new(TransferProgress::default());
-        let frames = frames(reader, self.begin.clone(), progress.clone(), peers.snapshot_limiter.clone());
+        let frames = frames(self.begin.clone(), reader);
         let sending: BoxFuture<'static, _> = Box::pin(async move { client.install_snapshot(frames).await });
         let stalled = wait_for_stall(self.peer_client, &progress, self.install_timeout());
         let sent = tokio::select! {
@@ -266,15 +264,17 @@ async fn wait_for_stall(
 /// Reads a snapshot's files chunk by chunk.
 struct ChunkReader {
     snapshot: SnapshotHandle,
-    files: Vec<(String, u64)>,
+    files: Vec<pb::SnapshotFile>,
     file: usize,
     /// The position of the next chunk, counted from the start of `file`. It may lie in a later file.
     offset: u64,
     open_file: Option<Box<dyn File>>,
     faults: Failpoints,
     pacer: Pacer,
+    limiter: RateLimiter,
     /// The bytes that the rate limiter has granted and that are not sent yet.
     prepaid_bytes: u64,
+    progress: Arc<TransferProgress>,
 }
 
 /// Keeps a transfer within its [`Window`]. Chunks are not acknowledged, so after each window it waits for an
@@ -309,77 +309,66 @@ impl Pacer {
     }
 }
 
-enum SendState {
-    Begin(ChunkReader, Box<pb::SnapshotBegin>),
-    Chunks(ChunkReader),
-    Done,
-}
-
+/// Returns the frames of one stream: `begin`, the chunks, and the end frame.
 fn frames(
-    reader: ChunkReader,
     begin: pb::SnapshotBegin,
-    progress: Arc<TransferProgress>,
-    limiter: RateLimiter,
+    reader: ChunkReader,
 ) -> impl Stream<Item = pb::SnapshotFrame> + Send + 'static {
-    let step = move |mut state: SendState| {
-        let progress = progress.clone();
-        let limiter = limiter.clone();
-        async move {
-            if let SendState::Chunks(reader) = &state
-                && reader.faults.fires(failpoint::SLOW_SNAPSHOT_CHUNK)
-            {
-                tokio::time::sleep(FAILPOINT_CHUNK_DELAY).await;
-            }
-            if let SendState::Chunks(reader) = &mut state {
-                reader.pacer.wait().await;
-            }
-            let (frame, mut state) = match state {
-                SendState::Begin(reader, begin) => (Frame::Begin(*begin), SendState::Chunks(reader)),
-                SendState::Chunks(reader) if reader.faults.fires(failpoint::INTERRUPTED_SNAPSHOT) => {
-                    return None;
-                }
-                SendState::Chunks(mut reader) => match blocking(|| reader.next_chunk()) {
-                    Ok(Some(chunk)) => (Frame::Chunk(chunk), SendState::Chunks(reader)),
-                    Ok(None) => (Frame::End(pb::SnapshotEnd { bytes: reader.bytes() }), SendState::Done),
-                    Err(error) => {
-                        // End the stream without an end frame, so that the follower rejects the snapshot.
-                        *progress.read_error.lock() = Some(error);
-                        return None;
-                    }
-                },
-                SendState::Done => return None,
-            };
-            if let (Frame::Chunk(chunk), SendState::Chunks(reader)) = (&frame, &mut state) {
-                // The limiter caps each wait, so its lowest rate would depend on the size of the chunks.
-                let bytes = chunk.data.len() as u64;
-                if reader.prepaid_bytes < bytes {
-                    let rest = reader.files[reader.file].1 - chunk.offset - reader.prepaid_bytes;
-                    reader.prepaid_bytes += rest.min(CHUNK_BYTES);
-                    limiter.acquire(rest.min(CHUNK_BYTES)).await;
-                }
-                reader.prepaid_bytes -= bytes;
-            }
-            progress.record_frame(matches!(state, SendState::Done));
-            Some((pb::SnapshotFrame { frame: Some(frame) }, state))
-        }
-    };
-    stream::unfold(SendState::Begin(reader, Box::new(begin)), step)
+    let progress = reader.progress.clone();
+    let rest = stream::unfold(Some(reader), |reader| async move {
+        let mut reader = reader?;
+        let frame = reader.next_frame().await?;
+        let has_more = matches!(frame, Frame::Chunk(_));
+        Some((frame, has_more.then_some(reader)))
+    });
+    stream::iter([Frame::Begin(begin)]).chain(rest).map(move |frame| {
+        progress.record_frame(matches!(frame, Frame::End(_)));
+        pb::SnapshotFrame { frame: Some(frame) }
+    })
 }
 
 impl ChunkReader {
-    fn bytes(&self) -> u64 {
-        self.files.iter().map(|(_, bytes)| bytes).sum()
+    /// Returns the next chunk once it may be sent, or the end frame. Returns `None` to end the stream without
+    /// an end frame, so that the follower does not install the snapshot.
+    async fn next_frame(&mut self) -> Option<Frame> {
+        if self.faults.fires(failpoint::SLOW_SNAPSHOT_CHUNK) {
+            tokio::time::sleep(FAILPOINT_CHUNK_DELAY).await;
+        }
+        self.pacer.wait().await;
+        if self.faults.fires(failpoint::INTERRUPTED_SNAPSHOT) {
+            return None;
+        }
+        let chunk = match blocking(|| self.next_chunk()) {
+            Ok(Some(chunk)) => chunk,
+            Ok(None) => {
+                let bytes = self.files.iter().map(|file| file.bytes).sum();
+                return Some(Frame::End(pb::SnapshotEnd { bytes }));
+            }
+            Err(error) => {
+                *self.progress.read_error.lock() = Some(error);
+                return None;
+            }
+        };
+        // The limiter caps each wait, so its lowest rate would depend on the size of the chunks.
+        let bytes = chunk.data.len() as u64;
+        if self.prepaid_bytes < bytes {
+            let rest = self.files[self.file].bytes - chunk.offset - self.prepaid_bytes;
+            self.prepaid_bytes += rest.min(CHUNK_BYTES);
+            self.limiter.acquire(rest.min(CHUNK_BYTES)).await;
+        }
+        self.prepaid_bytes -= bytes;
+        Some(Frame::Chunk(chunk))
     }
 
     fn next_chunk(&mut self) -> io::Result<Option<pb::SnapshotChunk>> {
-        while let Some((_, bytes)) = self.files.get(self.file)
+        while let Some(pb::SnapshotFile { bytes, .. }) = self.files.get(self.file)
             && self.offset >= *bytes
         {
             self.file += 1;
             self.offset -= bytes;
             self.open_file = None;
         }
-        let Some((name, bytes)) = self.files.get(self.file) else { return Ok(None) };
+        let Some(pb::SnapshotFile { name, bytes }) = self.files.get(self.file) else { return Ok(None) };
         let file = match &mut self.open_file {
             Some(file) => file,
             closed => {
