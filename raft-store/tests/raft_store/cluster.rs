@@ -98,9 +98,7 @@ async fn slow_fsync_causes_no_election() {
     let cluster = Cluster::start_on(Some(disk), 3, GroupLimits::default()).await;
     cluster.propose(command(PUT, "warm", "up")).await;
     let leader = cluster.leader().await;
-    for n in cluster.nodes.keys() {
-        cluster.wait_caught_up(*n, leader.n).await;
-    }
+    cluster.wait_all_caught_up(leader.n).await;
     let terms = || cluster.nodes.values().map(|node| node.group.watch().borrow().term).collect::<Vec<u64>>();
     sync_ms.store(100, Ordering::Relaxed);
     // A CPU-starved host also causes an occasional election, so try three times. If slow fsyncs were the
@@ -180,10 +178,7 @@ async fn replication_resumes_after_address_change() {
             node.store.update_addresses(cluster.addresses.iter().map(|(n, at)| (NodeId(*n), at.clone())));
         }
         cluster.propose(command(APPEND, "a", "2")).await;
-        let leader = cluster.leader().await.n;
-        for n in 1..=3 {
-            cluster.wait_caught_up(n, leader).await;
-        }
+        cluster.wait_all_caught_up(cluster.leader().await.n).await;
     }
     cluster.stop().await;
 }

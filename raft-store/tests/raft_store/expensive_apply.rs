@@ -6,12 +6,10 @@ use std::time::{Duration, Instant};
 
 use flotilla_env::Environment;
 use flotilla_raft_store::test_machine::{APPEND, Command, PUT, Response, command};
-use flotilla_raft_store::{Group, GroupOptions, Peer, Store, StoreOptions};
-use flotilla_types::{
-    EngineError, IndexedWriteBatch, MemberId, NodeId, PerformanceHints, Reader, StateMachine,
-};
+use flotilla_raft_store::{Group, GroupOptions, Store, StoreOptions};
+use flotilla_types::{EngineError, IndexedWriteBatch, NodeId, PerformanceHints, Reader, StateMachine};
 
-use crate::common::{CLUSTER, TEST_TIMEOUT, eventually, replica};
+use crate::common::{CLUSTER, TEST_TIMEOUT, elect_sole_voter, replica};
 
 /// Like `APPEND`, but reads with a scan.
 const SCAN: u32 = 100;
@@ -97,9 +95,7 @@ async fn other_tasks_run_while_a_small_command_scans_or_reads_a_large_value() {
     let ticks = Arc::new(AtomicU64::new(0));
     let group = Group::<Waiter>::open(GroupOptions::new(replica(1), ticks.clone()), &store, &env).await;
     let group = group.expect("group");
-    let peer = Peer { node: NodeId(1), address: "127.0.0.1:1".to_owned() };
-    group.initialize([(MemberId(1), peer)].into()).await.expect("initialize");
-    eventually("the replica is the leader", || group.is_leader()).await;
+    elect_sole_voter(&group).await;
     env.spawner.spawn(async move {
         loop {
             tokio::time::sleep(Duration::from_millis(1)).await;

@@ -6,13 +6,13 @@ use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::raft_service_client::RaftServiceClient;
 use flotilla_proto::raft_v1::raft_service_server::RaftService;
 use flotilla_raft_store::test_machine::{PUT, command};
-use flotilla_raft_store::{GroupLimits, RaftServer};
+use flotilla_raft_store::{GroupLimits, RaftServer, Role};
 use flotilla_types::Wire;
 use futures::StreamExt;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::common::{CLUSTER, Cluster, Node, TEST_TIMEOUT, eventually};
+use crate::common::{CLUSTER, Cluster, Node, TEST_TIMEOUT, eventually, start_single_node};
 
 /// A member id that the group does not have.
 const FORGER: u64 = 9;
@@ -126,6 +126,37 @@ async fn group_elects_leaders_after_the_highest_accepted_term() {
     }
     restart_and_write(&mut cluster).await;
     assert!(cluster.leader().await.group.last_log_id().is_some_and(|(term, _)| term > highest));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn misrouted_requests_are_refused() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
+    let mut client = connect(&node).await;
+    let route = route(FORGER, &node).expect("a route");
+    let vote = |route: pb::Route, member| pb::VoteRequest {
+        route: Some(route),
+        vote: Some(pb::Vote { term: TERM, member, committed: false }),
+        pre_vote: true,
+        ..Default::default()
+    };
+    client.vote(vote(route, FORGER)).await.expect("a correctly routed request");
+    let wrong = [
+        pb::Route { cluster_low: 43, ..route },
+        pb::Route { gid: 2, ..route },
+        pb::Route { incarnation: 2, ..route },
+        pb::Route { to_member: 2, ..route },
+        pb::Route { protocol: route.protocol + 1, ..route },
+    ];
+    for wrong in wrong {
+        let refused = client.vote(vote(wrong, FORGER)).await.expect_err("the route does not match");
+        assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
+    }
+    let refused = client.vote(vote(route, 8)).await.expect_err("the candidate is not the sender");
+    assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
+    assert_eq!(node.group.watch().borrow().role, Role::Leader);
+    drop(client);
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,13 +8,13 @@ use flotilla_env::Environment;
 use flotilla_env::memory::MemoryBudget;
 use flotilla_raft_store::test_machine::{PUT, TestKv, command, incompressible_bytes};
 use flotilla_raft_store::{
-    DataEngine, Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, ReplicaId, RocksDisk,
-    RocksOptions, Store, StoreOptions,
+    DataEngine, Disk, Group, GroupLimits, GroupOptions, ProposeError, ReplicaId, RocksDisk, RocksOptions,
+    Store, StoreOptions,
 };
-use flotilla_types::{GroupId, MemberId, NodeId, WriteBatch};
+use flotilla_types::{GroupId, NodeId, WriteBatch};
 use futures::FutureExt;
 
-use crate::common::{CLUSTER, TEST_TIMEOUT, eventually, replica};
+use crate::common::{CLUSTER, TEST_TIMEOUT, elect_sole_voter, eventually, replica};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
@@ -133,11 +133,9 @@ async fn start_groups(dir: &Path, count: u64, limits: GroupLimits) -> Vec<Group<
         let id = ReplicaId { gid: GroupId(gid), ..replica(4) };
         let options = GroupOptions { limits: limits.clone(), ..GroupOptions::new(id, ()) };
         let group = Group::<TestKv>::open(options, &store, &env).await.expect("a group");
-        let peer = Peer { node: NodeId(1), address: "127.0.0.1:1".to_owned() };
-        group.initialize([(MemberId(4), peer)].into()).await.expect("a new group");
+        elect_sole_voter(&group).await;
         groups.push(group);
     }
-    eventually("all replicas lead", || groups.iter().all(Group::is_leader)).await;
     groups
 }
 

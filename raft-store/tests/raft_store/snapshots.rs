@@ -242,10 +242,7 @@ async fn range_gc_is_staggered_on_large_replicas() {
     let limits = GroupLimits { staggered_gc_bytes_min: 0, ..GroupLimits::default() };
     let cluster = Cluster::start(3, limits).await;
     cluster.propose(command(PUT, "dead/1", "x")).await;
-    let leader = cluster.leader().await.n;
-    for n in 1..=3 {
-        cluster.wait_caught_up(n, leader).await;
-    }
+    cluster.wait_all_caught_up(cluster.leader().await.n).await;
     let marked_at = std::time::Instant::now();
     cluster.propose(command(MARK_GARBAGE, "", "")).await;
     for n in 1..=3 {

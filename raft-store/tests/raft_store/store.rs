@@ -10,15 +10,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use flotilla_env::Environment;
 use flotilla_raft_store::test_machine::{APPEND, FAIL, PUT, Query, QueryResponse, TestKv, command};
 use flotilla_raft_store::{
-    Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, ReadError, ReplicaId, RocksDisk,
-    RocksOptions, Role, Store, StoreError, StoreOptions,
+    Disk, Group, GroupLimits, GroupOptions, ProposeError, ReadError, ReplicaId, RocksDisk, RocksOptions,
+    Role, Store, StoreError, StoreOptions,
 };
-use flotilla_types::{ClusterId, GroupId, MemberId, NodeId, WriteBatch};
+use flotilla_types::{ClusterId, GroupId, NodeId, WriteBatch};
 
 use crate::common::disk::HookedDisk;
 use crate::common::{
-    CLUSTER, Node, TEST_TIMEOUT, crash_image, eventually, found, open_store, replica, replica_dir,
-    restart_single_node, start_single_node,
+    CLUSTER, Node, TEST_TIMEOUT, crash_image, elect_sole_voter, eventually, found, open_store, replica,
+    replica_dir, restart_single_node, start_single_node,
 };
 
 /// Returns the directory of a stopped node that has some commands in its log.
@@ -206,10 +206,7 @@ async fn data_ahead_of_log_triggers_snapshot_on_open() {
         .await;
     eventually("a snapshot covers the applied index", || restarted.group.status().snapshot >= applied).await;
     eventually("the replica is the leader", || restarted.group.is_leader()).await;
-    let Ok(QueryResponse::Value(Some(value))) = restarted.group.read(Query::Get("a")).await else {
-        panic!("no value")
-    };
-    assert_eq!(value.len(), 40);
+    assert_eq!(restarted.group.read(Query::Get("a")).await, Ok(found(vec![b'x'; 40])));
     restarted.stop().await;
 }
 
@@ -268,13 +265,12 @@ async fn groups_sharing_a_log_are_isolated() {
     let group = Group::open(options(), &node.store, &env).await.expect("another group");
     let opened_twice = Group::open(options(), &node.store, &env).await;
     assert!(matches!(opened_twice, Err(StoreError::AlreadyOpen(id)) if id == other));
-    group.initialize([(MemberId(7), node.peer())].into()).await.expect("initialize");
-    eventually("the replica is the leader", || group.is_leader()).await;
+    elect_sole_voter(&group).await;
     for _ in 0..30 {
-        let one = node.group.clone();
-        let two = group.clone();
-        let (one, two) =
-            tokio::join!(one.propose(command(APPEND, "a", "1")), two.propose(command(APPEND, "a", "2")));
+        let (one, two) = tokio::join!(
+            node.group.propose(command(APPEND, "a", "1")),
+            group.propose(command(APPEND, "a", "2"))
+        );
         one.and(two).expect("both writes");
     }
     assert_eq!(node.store.replicas().expect("list"), [replica(1), other]);
@@ -298,49 +294,6 @@ async fn apply_error_stops_replica_with_reason() {
     assert!(reason.contains("told to fail"), "{reason}");
     assert_eq!(node.group.watch().borrow().role, Role::Stopped);
     assert_eq!(node.group.propose(command(APPEND, "a", "2")).await, Err(ProposeError::Stopped));
-    node.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn misrouted_requests_are_refused() {
-    use flotilla_proto::raft_v1 as pb;
-    let dir = tempfile::tempdir().expect("temporary directory");
-    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
-    let channel =
-        tonic::transport::Endpoint::from_shared(format!("http://{}", node.address)).expect("address");
-    let channel = channel.connect().await.expect("connect");
-    let mut client = pb::raft_service_client::RaftServiceClient::new(channel);
-    let route = pb::Route {
-        cluster_high: 0,
-        cluster_low: 42,
-        gid: 1,
-        incarnation: 1,
-        from_member: 9,
-        to_member: 1,
-        protocol: flotilla_proto::identity::PROTOCOL,
-    };
-    let vote = |route: pb::Route, member| pb::VoteRequest {
-        route: Some(route),
-        vote: Some(pb::Vote { term: 1000, member, committed: false }),
-        pre_vote: true,
-        ..Default::default()
-    };
-    client.vote(vote(route, 9)).await.expect("a correctly routed request");
-    let wrong = [
-        pb::Route { cluster_low: 43, ..route },
-        pb::Route { gid: 2, ..route },
-        pb::Route { incarnation: 2, ..route },
-        pb::Route { to_member: 2, ..route },
-        pb::Route { protocol: route.protocol + 1, ..route },
-    ];
-    for wrong in wrong {
-        let refused = client.vote(vote(wrong, 9)).await.expect_err("the route does not match");
-        assert_eq!(refused.code(), tonic::Code::FailedPrecondition, "{refused}");
-    }
-    let refused = client.vote(vote(route, 8)).await.expect_err("the candidate is not the sender");
-    assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{refused}");
-    assert_eq!(node.group.watch().borrow().role, Role::Leader);
-    drop(client);
     node.stop().await;
 }
 
@@ -375,9 +328,7 @@ async fn log_write_failure_stops_replicas_permanently() {
     let env = Environment::real();
     let store = Store::open(options, &env).expect("store");
     let group = Group::<TestKv>::open(GroupOptions::new(replica(1), ()), &store, &env).await.expect("group");
-    let peer = Peer { node: NodeId(1), address: "127.0.0.1:1".to_owned() };
-    group.initialize([(MemberId(1), peer)].into()).await.expect("initialize");
-    eventually("the replica is the leader", || group.is_leader()).await;
+    elect_sole_voter(&group).await;
     group.propose(command(APPEND, "a", "1")).await.expect("a write");
     fails.store(true, Ordering::Relaxed);
     let result = group.propose(command(APPEND, "a", "2")).await;

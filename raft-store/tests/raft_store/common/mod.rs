@@ -16,7 +16,7 @@ use flotilla_raft_store::{
     StoreOptions,
 };
 use flotilla_server::{Port, grpc_server};
-use flotilla_types::{ClusterId, ConfigNum, GroupId, MemberId, NodeId};
+use flotilla_types::{ClusterId, ConfigNum, GroupId, MemberId, NodeId, StateMachine};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -238,6 +238,13 @@ impl Cluster {
         eventually("the node catches up", || self.nodes[&n].group.machine().applied() >= target).await;
     }
 
+    /// Waits until every running node has caught up with node `other`.
+    pub async fn wait_all_caught_up(&self, other: u64) {
+        for n in self.nodes.keys() {
+            self.wait_caught_up(*n, other).await;
+        }
+    }
+
     pub async fn stop(self) {
         for node in self.nodes.into_values() {
             node.stop().await;
@@ -310,12 +317,17 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
+/// Initializes a group whose only voter is `group`, and waits until it leads. Nothing dials its address.
+pub async fn elect_sole_voter<M: StateMachine>(group: &Group<M>) {
+    let peer = Peer { node: NodeId(1), address: "127.0.0.1:1".to_owned() };
+    group.initialize([(group.id().member, peer)].into()).await.expect("initialize");
+    eventually("the replica is the leader", || group.is_leader()).await;
+}
+
 /// Starts a single-member group and waits until its replica is the leader.
 pub async fn start_single_node(dir: &Path, limits: &GroupLimits) -> Node {
     let node = Node::start(dir, limits).await;
-    node.group.initialize([(MemberId(1), node.peer())].into()).await.expect("initialize");
-    node.group.wait_for_leader(TEST_TIMEOUT).await.expect("a leader");
-    eventually("the replica is the leader", || node.group.is_leader()).await;
+    elect_sole_voter(&node.group).await;
     node
 }
 
