@@ -1,8 +1,7 @@
 //! Flotilla's gRPC protocol: the `.proto` files and the code generated from them.
 //!
 //! The files in `proto/` are the contract, and a test requires a comment on each of their elements. To write
-//! a client in another language, start with `Kv` in `flotilla.proto`. Every node serves all services on
-//! one port:
+//! a client in another language, start with `Kv` in `flotilla.proto`. These are the services:
 //!
 //! | module | service | callers |
 //! |---|---|---|
