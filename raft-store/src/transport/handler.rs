@@ -111,10 +111,8 @@ impl GroupHandler {
             self.on_leader_accepted(Instant::now());
         }
         let disk_pressure = self.space.pressure().into();
-        Some(pb::AppendReply {
-            disk_pressure,
-            ..convert::append_reply_to_pb(&result, self.peers.clock.now_ms())
-        })
+        let reply = convert::append_reply_to_pb(&result, self.peers.clock.now_ms());
+        Some(pb::AppendReply { disk_pressure, ..reply })
     }
 
     /// The injected bug [`Mutant::AckBeforeQuorum`] acknowledges entries before they are appended to the log.

@@ -62,11 +62,10 @@ impl AppendSenders {
         if let Some(sender) = senders.get(&key).filter(|sender| sender.is_usable()) {
             return Ok((sender.clone(), false));
         }
+        let timings = &peer.peers.timings;
         let (class, timeout_ms) = match kind {
-            StreamKind::Heartbeats => {
-                (ConnectionClass::Heartbeat, peer.peers.timings.heartbeat_reply_ms_max())
-            }
-            _ => (ConnectionClass::Append, peer.peers.timings.append_ms_max),
+            StreamKind::Heartbeats => (ConnectionClass::Heartbeat, timings.heartbeat_reply_ms_max()),
+            _ => (ConnectionClass::Append, timings.append_ms_max),
         };
         let client = peer.client_at(&key.2, class).map_err(|error| Status::unavailable(error.to_string()))?;
         // The stream expires before a request does, so that the group's next attempt gets a new one.
