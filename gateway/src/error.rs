@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use flotilla_client::{ClientError, Code, ErrorKind};
 use flotilla_proto::identity::Rejection;
 pub use flotilla_proto::v1::ErrorReason as Reason;
-pub use flotilla_proto::{OUTCOME_METADATA, REASON_METADATA, SUCCESSOR_METADATA};
+use flotilla_proto::{OUTCOME_METADATA, REASON_METADATA, SUCCESSOR_METADATA};
 use tonic::Status;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic_types::{ErrorDetails, StatusExt};

@@ -140,9 +140,6 @@ impl Gateway {
                 sender.send_replace(view);
             }
         });
-        let calls = TaskTracker::new();
-        let metrics = GatewayMetrics::default();
-        let env = small_env;
         Self(Arc::new(Inner {
             node,
             holders: large.with_own_queues(&options),
@@ -150,13 +147,13 @@ impl Gateway {
             small,
             large,
             watches,
-            env,
+            env: small_env,
             node_spawner,
             local,
             topology,
-            calls,
+            calls: TaskTracker::new(),
             draining: CancellationToken::new(),
-            metrics,
+            metrics: GatewayMetrics::default(),
         }))
     }
 

@@ -164,7 +164,7 @@ fn split<T>(request: Request<T>) -> (Call, T) {
     (extensions.remove().expect("`KvService` adds a call to every request"), message)
 }
 
-/// Passes a request to the gateway's operation of the same name, and records it under `$label`.
+/// Passes a request to one of the gateway's operations, and records it under `$label`.
 macro_rules! unary {
     ($handler:ident.$operation:ident($request:ident), $label:ident) => {{
         let (call, message) = split($request);
@@ -184,26 +184,26 @@ impl Kv for Handler {
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Reply<v1::PutResponse> {
-        unary!(self.put(request), Put)
+        unary!(self.write_key(request), Put)
     }
 
     async fn append(&self, request: Request<v1::AppendRequest>) -> Reply<v1::AppendResponse> {
-        unary!(self.append(request), Append)
+        unary!(self.write_key(request), Append)
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Reply<v1::DeleteResponse> {
-        unary!(self.delete(request), Delete)
+        unary!(self.write_key(request), Delete)
     }
 
     async fn compare_and_set(
         &self,
         request: Request<v1::CompareAndSetRequest>,
     ) -> Reply<v1::CompareAndSetResponse> {
-        unary!(self.compare_and_set(request), CompareAndSet)
+        unary!(self.write_key(request), CompareAndSet)
     }
 
     async fn increment(&self, request: Request<v1::IncrementRequest>) -> Reply<v1::IncrementResponse> {
-        unary!(self.increment(request), Increment)
+        unary!(self.write_key(request), Increment)
     }
 
     async fn expire(&self, request: Request<v1::ExpireRequest>) -> Reply<v1::ExpireResponse> {
@@ -211,7 +211,7 @@ impl Kv for Handler {
     }
 
     async fn keep_alive(&self, request: Request<v1::KeepAliveRequest>) -> Reply<v1::KeepAliveResponse> {
-        unary!(self.keep_alive(request), Expire)
+        unary!(self.write_key(request), Expire)
     }
 
     async fn txn(&self, request: Request<v1::TxnRequest>) -> Reply<v1::TxnResponse> {

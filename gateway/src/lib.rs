@@ -50,7 +50,7 @@ mod translate;
 mod watch;
 
 pub use call::{Call, TIMEOUT_DEFAULT};
-pub use error::{ERROR_DESCRIPTORS, Error, OUTCOME_METADATA, REASON_METADATA, Reason};
+pub use error::{ERROR_DESCRIPTORS, Error, Reason};
 pub use gateway::{Gateway, GatewayMetrics, GatewayOptions, Size};
 pub use grpc::KvService;
 pub use key_sets::KeySetReader;

@@ -107,59 +107,24 @@ impl Gateway {
         }
     }
 
-    /// Sets a key.
+    /// Executes a put, an append, a delete, a compare-and-set, an increment or a keep-alive.
     ///
     /// # Errors
-    /// Fails like [`Gateway::get`], or if the shard refuses the write. If [`Error::is_outcome_unknown`] is
-    /// true, the write may have been applied or may still be.
-    pub async fn put(&self, call: &Call, request: v1::PutRequest) -> Result<v1::PutResponse, Error> {
-        self.single(call, request).await
-    }
-
-    /// Appends to a key's value.
-    ///
-    /// # Errors
-    /// The same as [`Gateway::put`].
-    pub async fn append(&self, call: &Call, request: v1::AppendRequest) -> Result<v1::AppendResponse, Error> {
-        self.single(call, request).await
-    }
-
-    /// Deletes a key.
-    ///
-    /// # Errors
-    /// The same as [`Gateway::put`].
-    pub async fn delete(&self, call: &Call, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, Error> {
-        self.single(call, request).await
-    }
-
-    /// Sets or deletes a key if it is in the expected state.
-    ///
-    /// # Errors
-    /// The same as [`Gateway::put`]. A failed comparison is not an error.
-    pub async fn compare_and_set(
+    /// Fails like [`Gateway::expire`]. A failed comparison is not an error.
+    pub(crate) async fn write_key<O: Operation>(
         &self,
         call: &Call,
-        request: v1::CompareAndSetRequest,
-    ) -> Result<v1::CompareAndSetResponse, Error> {
-        self.single(call, request).await
-    }
-
-    /// Adds to the integer that a key holds.
-    ///
-    /// # Errors
-    /// The same as [`Gateway::put`].
-    pub async fn increment(
-        &self,
-        call: &Call,
-        request: v1::IncrementRequest,
-    ) -> Result<v1::IncrementResponse, Error> {
-        self.single(call, request).await
+        request: O,
+    ) -> Result<O::Response, Error> {
+        let (kind, idempotency_key) = request.into_op()?;
+        Ok(O::response(self.write(call, kind, idempotency_key).await?))
     }
 
     /// Changes or reads a key's TTL.
     ///
     /// # Errors
-    /// The same as [`Gateway::put`].
+    /// Fails like [`Gateway::get`], or if the shard refuses the write. If [`Error::is_outcome_unknown`] is
+    /// true, the write may have been applied or may still be.
     pub async fn expire(&self, call: &Call, request: v1::ExpireRequest) -> Result<v1::ExpireResponse, Error> {
         match request.into_op()? {
             (Kind::Get(get), _) => {
@@ -171,32 +136,15 @@ impl Gateway {
         }
     }
 
-    /// Extends a key's TTL, and keeps its version.
-    ///
-    /// # Errors
-    /// The same as [`Gateway::put`].
-    pub async fn keep_alive(
-        &self,
-        call: &Call,
-        request: v1::KeepAliveRequest,
-    ) -> Result<v1::KeepAliveResponse, Error> {
-        self.single(call, request).await
-    }
-
     /// Compares keys and applies one of two lists of operations, atomically.
     ///
     /// # Errors
-    /// The same as [`Gateway::put`]. A failed comparison is not an error.
+    /// The same as [`Gateway::expire`]. A failed comparison is not an error.
     pub async fn txn(&self, call: &Call, request: v1::TxnRequest) -> Result<v1::TxnResponse, Error> {
         let (kind, idempotency_key, converters) = txn_op(request)?;
         let mut reply = self.write(call, kind, idempotency_key).await?;
         call.quota.track_results(&mut reply);
         Ok(converters.response(reply))
-    }
-
-    async fn single<O: Operation>(&self, call: &Call, request: O) -> Result<O::Response, Error> {
-        let (kind, idempotency_key) = request.into_op()?;
-        Ok(O::response(self.write(call, kind, idempotency_key).await?))
     }
 
     /// Executes a write or a transaction, if the user may.

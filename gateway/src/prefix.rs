@@ -27,7 +27,7 @@ impl Gateway {
     ///
     /// # Errors
     /// Fails if the prefix is empty, if the caller may not read and write all keys with it, and like
-    /// [`Gateway::delete`]. Once a key may have been deleted, the reason is [`Reason::OutcomeUnknown`].
+    /// [`Gateway::txn`]. Once a key may have been deleted, the reason is [`Reason::OutcomeUnknown`].
     pub async fn delete_prefix(
         &self,
         call: &Call,

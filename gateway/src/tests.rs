@@ -79,7 +79,7 @@ fn call(timeout: Duration) -> Call {
 
 async fn failed_put(gateway: &Gateway, call: &Call, bytes: usize) -> Reason {
     let request = v1::PutRequest { key: "key".into(), value: vec![0; bytes].into(), ..Default::default() };
-    gateway.put(call, request).await.expect_err("the node never replies").reason
+    gateway.write_key(call, request).await.expect_err("the node never replies").reason
 }
 
 async fn failed_get(gateway: &Gateway, call: &Call) -> Reason {

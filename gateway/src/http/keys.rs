@@ -55,7 +55,8 @@ pub(super) async fn put(gateway: &Gateway, request: ApiRequest, body: Body) -> A
     let (value, _memory) = request.read_value(body).await?;
     let key = request.key.clone();
     let written = if preconditions.plan() == Plan::Unconditional {
-        let put = gateway.put(&request.call, v1::PutRequest { key, value, ttl_ms, idempotency_key }).await?;
+        let put = v1::PutRequest { key, value, ttl_ms, idempotency_key };
+        let put = gateway.write_key(&request.call, put).await?;
         Written { existed: !put.created, version: put.version }
     } else {
         let write = Some(Write::Value(value));
@@ -74,7 +75,7 @@ pub(super) async fn delete(gateway: &Gateway, request: ApiRequest, body: Body) -
     let preconditions = Preconditions::parse(request.headers())?;
     refuse_body(body).await?;
     let existed = if preconditions.plan() == Plan::Unconditional {
-        gateway.delete(&request.call, v1::DeleteRequest { key, idempotency_key }).await?.found
+        gateway.write_key(&request.call, v1::DeleteRequest { key, idempotency_key }).await?.found
     } else {
         let write = Some(Write::Delete(true));
         let write = v1::CompareAndSetRequest { key, expected: None, write, ttl_ms: 0, idempotency_key };
@@ -107,7 +108,7 @@ async fn write_if(
         let existed = !matches!(expected, Expected::ExpectedAbsent(_) | Expected::ExpectedVersion(0));
         let write = v1::CompareAndSetRequest { expected: Some(expected), ..write.clone() };
         async move {
-            let response = gateway.compare_and_set(&request.call, write).await?;
+            let response = gateway.write_key(&request.call, write).await?;
             Ok::<_, Error>(response.succeeded.then_some(Written { existed, version: response.version }))
         }
     };
@@ -150,7 +151,7 @@ pub(super) async fn append(gateway: &Gateway, request: ApiRequest, body: Body) -
     let idempotency_key = request.idempotency_key()?;
     let (value, _memory) = request.read_value(body).await?;
     let append = v1::AppendRequest { key: request.key, value, idempotency_key };
-    Ok(Json(json!({ "version": gateway.append(&request.call, append).await?.version })).into_response())
+    Ok(Json(json!({ "version": gateway.write_key(&request.call, append).await?.version })).into_response())
 }
 
 /// `POST /v1/increment/{key}`.
@@ -163,7 +164,7 @@ pub(super) async fn increment(gateway: &Gateway, request: ApiRequest, body: Body
     let idempotency_key = request.idempotency_key()?;
     let increment = v1::IncrementRequest { key: request.key, delta, ttl_ms, idempotency_key };
     let v1::IncrementResponse { value, version, ttl_ms } =
-        gateway.increment(&request.call, increment).await?;
+        gateway.write_key(&request.call, increment).await?;
     let ttl_ms = (ttl_ms > 0).then_some(ttl_ms);
     // Text, like every other value. JavaScript would also round a large number.
     Ok(Json(json!({ "value": value.to_string(), "ttl_ms": ttl_ms, "version": version })).into_response())
@@ -179,7 +180,7 @@ pub(super) async fn keep_alive(gateway: &Gateway, request: ApiRequest, body: Bod
     let expected_version = expected.map_or(0, NonZeroU64::get);
     let keep_alive = v1::KeepAliveRequest { key: request.key, ttl_ms, expected_version };
     let v1::KeepAliveResponse { found, ttl_ms, version } =
-        gateway.keep_alive(&request.call, keep_alive).await?;
+        gateway.write_key(&request.call, keep_alive).await?;
     if !found && expected.is_some() {
         let message = format!("the key does not exist or no longer has version {expected_version}");
         return Err(ApiError::new(StatusCode::NOT_FOUND, "KEY_NOT_FOUND", message));
