@@ -46,7 +46,7 @@ use crate::{Port, tls};
 
 /// The limits on the connections to one port.
 #[derive(Clone, Copy)]
-pub(crate) struct ConnectionLimits {
+struct ConnectionLimits {
     /// The most connections at a time.
     connections: usize,
     /// The port accepts at most the process's file descriptor limit divided by this number.
@@ -75,7 +75,7 @@ enum Timed {
 }
 
 /// The limits of the clients' gRPC port. The HTTP/2 preface is 24 bytes long.
-pub(crate) const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
+const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
     connections: 16384,
     fd_limit_divisor: 3,
     handshake_bytes: 24,
@@ -86,9 +86,9 @@ pub(crate) const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
 };
 /// The limits of the peer port, to which each other node opens one connection per class of traffic. Clients
 /// that use up their port's connections therefore cannot keep nodes apart.
-pub(crate) const PEER_LIMITS: ConnectionLimits = ConnectionLimits { fd_limit_divisor: 6, ..GRPC_LIMITS };
+const PEER_LIMITS: ConnectionLimits = ConnectionLimits { fd_limit_divisor: 6, ..GRPC_LIMITS };
 /// The limits of the HTTP port. The timeout does not apply while a handler works on a complete request.
-pub(crate) const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
+const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
     connections: 1024,
     fd_limit_divisor: 8,
     handshake_bytes: usize::MAX,
@@ -104,7 +104,7 @@ pub(crate) const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
     resource: ResourceKind::HttpConnections,
 };
 /// The limits of the Redis port.
-pub(crate) const REDIS_LIMITS: ConnectionLimits = ConnectionLimits {
+const REDIS_LIMITS: ConnectionLimits = ConnectionLimits {
     fd_limit_divisor: 16,
     handshake_bytes: 1,
     timed: Timed::Nothing,
@@ -154,30 +154,27 @@ pub(crate) struct Acceptor {
 }
 
 impl Acceptor {
-    pub(crate) fn new(socket: TcpListener, limits: ConnectionLimits) -> Self {
+    pub(crate) fn new(socket: TcpListener, port: Port, tls: Option<Tls>, quota: Arc<NodeQuota>) -> Self {
+        let mut limits = match port {
+            Port::Client => GRPC_LIMITS,
+            Port::Peer => PEER_LIMITS,
+            Port::Http => HTTP_LIMITS,
+            Port::Redis => REDIS_LIMITS,
+        };
+        limits.connections = limits.connections.min(quota.connections_max());
         Self {
             socket,
             limits,
-            quota: Arc::default(),
+            quota,
             open: Arc::default(),
             pending: VecDeque::new(),
-            tls: None,
-            needs_credentials: false,
+            // On the peer port, the TLS handshake authenticates the caller.
+            needs_credentials: tls.is_some() && port != Port::Peer,
+            tls: tls.map(|tls| (tls, port)),
             tls_handshakes: JoinSet::new(),
             refusals: Arc::new(Semaphore::new(REFUSALS_MAX)),
             retry_delay: None,
         }
-    }
-
-    pub(crate) fn with_quota(self, quota: Arc<NodeQuota>) -> Self {
-        let connections = self.limits.connections.min(quota.connections_max());
-        Self { quota, limits: ConnectionLimits { connections, ..self.limits }, ..self }
-    }
-
-    pub(crate) fn with_tls(self, tls: Option<Tls>, port: Port) -> Self {
-        // On the peer port, the TLS handshake authenticates the caller.
-        let needs_credentials = tls.is_some() && !matches!(port, Port::Peer);
-        Self { tls: tls.map(|tls| (tls, port)), needs_credentials, ..self }
     }
 
     // Returns `None` if the connection is refused, or if it needs a TLS handshake first.
@@ -494,10 +491,11 @@ impl AsyncRead for Connection {
         if polled.is_ready() && std::mem::take(&mut this.expects_plaintext) {
             tls::warn_if_handshake(&buffer.filled()[before..]);
         }
-        this.permit.quota.record_transfer(buffer.filled().len() - before);
-        this.track_progress(|tracker| tracker.on_read(buffer.filled().len() - before));
+        let read = buffer.filled().len() - before;
+        this.permit.quota.record_transfer(read);
+        this.track_progress(|tracker| tracker.on_read(read));
         if let Some(handshake) = &mut this.handshake {
-            handshake.bytes = handshake.bytes.saturating_sub(buffer.filled().len() - before);
+            handshake.bytes = handshake.bytes.saturating_sub(read);
             if handshake.bytes == 0 {
                 this.permit.handshake_done.store(true, Ordering::Release);
                 this.handshake = None;
@@ -579,7 +577,8 @@ mod tests {
     }
 
     async fn acceptor(limits: ConnectionLimits) -> Acceptor {
-        Acceptor::new(TcpListener::bind("127.0.0.1:0").await.expect("a free port"), limits)
+        let socket = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        Acceptor { limits, ..Acceptor::new(socket, Port::Client, None, Arc::default()) }
     }
 
     #[tokio::test]

@@ -30,7 +30,7 @@ use tower::ServiceExt;
 use tower::util::MapRequestLayer;
 
 use crate::Port;
-use crate::accept::{self, Acceptor, Connection, ConnectionInfo};
+use crate::accept::{Acceptor, Connection, ConnectionInfo};
 use crate::coalesce::CoalescingSocket;
 use crate::quota::{ClientQuota, Footprint, NodeQuota};
 use crate::request_memory;
@@ -111,7 +111,6 @@ impl Listener for TcpGrpcListener {
 
     async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
         let TcpGrpcListener { socket, address, tls, quota, port } = *self;
-        let limits = if port == Port::Peer { accept::PEER_LIMITS } else { accept::GRPC_LIMITS };
         let window_divisor = if port == Port::Peer {
             1
         } else {
@@ -130,7 +129,7 @@ impl Listener for TcpGrpcListener {
             // The calls that time out while this process is stalled arrive together with their resets. By
             // default, 20 of those close the connection. Each costs no more than an open call.
             .http2_max_pending_accept_reset_streams(Some(CONCURRENT_STREAMS_MAX as usize));
-        let mut acceptor = Acceptor::new(socket, limits).with_quota(quota).with_tls(tls, port);
+        let mut acceptor = Acceptor::new(socket, port, tls, quota);
         let routes = routes.prepare();
         let mut connections = JoinSet::new();
         loop {

@@ -27,7 +27,7 @@ use tonic::transport::server::Connected;
 use tower::ServiceExt;
 
 use crate::Port;
-use crate::accept::{self, Acceptor, Connection};
+use crate::accept::{Acceptor, Connection};
 use crate::quota::NodeQuota;
 
 /// The limit on the request line and the headers. A key of 4 KiB takes up to 12 KiB in a URL.
@@ -95,8 +95,7 @@ pub fn serve(
     quota: Arc<NodeQuota>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut acceptor =
-            Acceptor::new(socket, accept::HTTP_LIMITS).with_quota(quota).with_tls(tls, Port::Http);
+        let mut acceptor = Acceptor::new(socket, Port::Http, tls, quota);
         let routes = routes.prepare();
         let mut connections = JoinSet::new();
         while let Some(Ok(connection)) = acceptor.next().await {

@@ -15,8 +15,8 @@ use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 
 use crate::Port;
+use crate::accept::Acceptor;
 pub use crate::accept::Connection;
-use crate::accept::{self, Acceptor};
 use crate::quota::NodeQuota;
 
 /// The idle time after which TCP checks that the client still exists, as with Redis's `tcp-keepalive`. The
@@ -58,8 +58,7 @@ impl RedisListener {
         stop: &CancellationToken,
         serve: impl Fn(Connection) -> F,
     ) {
-        let acceptor = Acceptor::new(self.socket, accept::REDIS_LIMITS);
-        let mut acceptor = acceptor.with_quota(quota).with_tls(tls, Port::Redis);
+        let mut acceptor = Acceptor::new(self.socket, Port::Redis, tls, quota);
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
