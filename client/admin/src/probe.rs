@@ -258,12 +258,8 @@ impl Prober {
     ) -> BoxFuture<'a, Result<GetDigestResponse, FailedCall>> {
         Box::pin(async move {
             let timeout = self.rpc_timeout + Duration::from_secs(bytes / DIGEST_BYTES_PER_SECOND_MIN);
-            self.with_timeout(
-                address,
-                timeout,
-                self.connect(address, None)?.call(GetDigestRequest { gid, slice: None }),
-            )
-            .await
+            let call = self.connect(address, None)?.call(GetDigestRequest { gid, slice: None });
+            self.with_timeout(address, timeout, call).await
         })
     }
 
@@ -352,7 +348,7 @@ impl<'a> Probe<'a> {
     }
 
     async fn status(&self, node: u64, address: String) -> ProbedNode {
-        let response = self.unless_silent(&address, Box::pin(self.prober.status_response(&address))).await;
+        let response = self.unless_silent(&address, self.prober.status_response(&address)).await;
         if response.as_ref().is_ok_and(|response| response.metadata().contains_key(RELAY_METADATA)) {
             self.relayed.lock().insert(address.clone());
         }

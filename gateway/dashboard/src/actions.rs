@@ -96,14 +96,13 @@ pub async fn drain(
     let describe =
         |it: &Drain| format!("{} node {}", if it.drain { "drain" } else { "cancel the drain of" }, it.node);
     let (admin, Drain { node, drain }) = begin(&dashboard, &caller, body, describe).await?;
-    match drain {
-        true => Box::pin(admin.drain(node)).await.map_err(refusal)?,
-        false => Box::pin(admin.undrain(node)).await.map_err(refusal)?,
-    };
-    done(&match drain {
-        true => format!("Node {node} is being drained. It is safe to stop once it hosts no replicas."),
-        false => format!("Node {node} may host replicas again."),
-    })
+    if drain {
+        Box::pin(admin.drain(node)).await.map_err(refusal)?;
+        done(&format!("Node {node} is being drained. It is safe to stop once it hosts no replicas."))
+    } else {
+        Box::pin(admin.undrain(node)).await.map_err(refusal)?;
+        done(&format!("Node {node} may host replicas again."))
+    }
 }
 
 /// Checks the body, adds it to the audit log's line, and returns it with a client for the controller.

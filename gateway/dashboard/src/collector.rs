@@ -8,7 +8,6 @@ use std::time::Duration;
 use flotilla_admin::Prober;
 use flotilla_admin::health::{ClusterView, ProbedNode};
 use flotilla_client::TopologyView;
-use flotilla_env::Environment;
 use flotilla_env::net::ConnectionClass;
 use flotilla_gateway::Gateway;
 use flotilla_proto::ctrl_v1::NodeRecord;
@@ -63,14 +62,13 @@ pub struct Collector {
 
 struct Source {
     gateway: Gateway,
-    env: Environment,
     host: Arc<dyn Host>,
     histories: Mutex<BTreeMap<u64, History>>,
 }
 
 impl Collector {
     pub fn new(gateway: Gateway, host: Arc<dyn Host>) -> Self {
-        let source = Source { env: gateway.env().clone(), gateway, host, histories: Mutex::default() };
+        let source = Source { gateway, host, histories: Mutex::default() };
         Self { source: Arc::new(source), latest: Mutex::default() }
     }
 
@@ -86,7 +84,7 @@ impl Collector {
             return pending;
         }
         // It runs in its own task, because a request that is abandoned must not stall it.
-        let collecting = self.source.env.spawner.run(Box::pin(self.source.clone().collect()));
+        let collecting = self.source.gateway.env().spawner.run(Box::pin(self.source.clone().collect()));
         latest.insert(collecting.boxed().shared()).clone()
     }
 }
@@ -134,17 +132,18 @@ impl Source {
     }
 
     async fn view(&self, topology: &TopologyView) -> ClusterView {
+        let env = self.gateway.env();
         if topology.registry.nodes.is_empty() {
             let status = self.host.status();
             let cluster = status.cluster.clone();
             let node = status.node;
             let address = status.address.clone();
             let nodes = vec![ProbedNode { node, address, status: Ok(status) }];
-            return ClusterView { cluster, now_ms: self.env.clock.now_ms(), nodes, ..ClusterView::default() };
+            return ClusterView { cluster, now_ms: env.clock.now_ms(), nodes, ..ClusterView::default() };
         }
-        let prober = Prober::new(self.env.clone(), RPC_TIMEOUT);
-        let mut view = Box::pin(prober.view_from(&topology.config, &topology.registry)).await;
-        Box::pin(prober.add_details(&mut view)).await;
+        let prober = Prober::new(env.clone(), RPC_TIMEOUT);
+        let mut view = prober.view_from(&topology.config, &topology.registry).await;
+        prober.add_details(&mut view).await;
         view
     }
 
@@ -154,10 +153,11 @@ impl Source {
         record: &NodeRecord,
         events_max: usize,
     ) -> Option<(u64, u64, GetActivityResponse)> {
-        let service = self.env.network.connect(&record.address, ConnectionClass::Client).ok()?;
+        let env = self.gateway.env();
+        let service = env.network.connect(&record.address, ConnectionClass::Client).ok()?;
         let mut monitor = MonitorServiceClient::new(service);
         let request = GetActivityRequest { events_max: u32::try_from(events_max).ok()? };
         let response = Box::pin(timeout(RPC_TIMEOUT, monitor.get_activity(request))).await.ok()?.ok()?;
-        Some((record.node, self.env.clock.now_ms(), response.into_inner()))
+        Some((record.node, env.clock.now_ms(), response.into_inner()))
     }
 }

@@ -140,6 +140,7 @@ pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64
     let replicas = agree(gids, "replica", "replicas");
     let has = agree(gids, "has", "have");
     let is = agree(gids, "is", "are");
+    let gid = if let [gid] = gids { gid.to_string() } else { "GID".to_owned() };
     let subject = format!("the {replicas} of {groups} on node {node}");
     let wait =
         "wait, and do not stop another node; if it does not catch up, check the node's disk and network";
@@ -150,8 +151,7 @@ pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64
             format!(
                 "remove the cause and restart the node, or rebuild the replica with `flotilla ctl \
                  remove-replica {gid} {node} --force`; the scheduler then adds one, up to the setting \
-                 replicas",
-                gid = if let [gid] = gids { gid.to_string() } else { "GID".to_owned() }
+                 replicas"
             ),
         ),
         Fault::Diverged(reason) => Problem::new(
@@ -163,8 +163,7 @@ pub(super) fn describe(view: &ClusterView, node: u64, fault: &Fault, gids: &[u64
             format!(
                 "copy the data directory of node {node} to save those writes (see wiki/Recovery.md); once \
                  the other replicas serve, run `flotilla ctl remove-replica {gid} {node} --force --wait` \
-                 and, unless the scheduler has added one, `flotilla ctl add-replica {gid} {node}`",
-                gid = if let [gid] = gids { gid.to_string() } else { "GID".to_owned() }
+                 and, unless the scheduler has added one, `flotilla ctl add-replica {gid} {node}`"
             ),
         ),
         Fault::Reverted(leader) => Problem::new(
