@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use flotilla_env::Rng;
 
 use super::node::{Content, Node};
 use super::{Fault, PAGE_BYTES, Page, PageId, Pages, Tree};
@@ -92,20 +93,9 @@ impl Store {
     }
 }
 
-/// A linear congruential generator.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (self.0 >> 33) as usize % bound
-    }
-
-    /// Returns a number that is usually below 3, and rarely up to `max`.
-    fn skewed(&mut self, max: usize) -> usize {
-        let bound = if self.below(40) == 0 { max + 1 } else { 3 };
-        self.below(bound)
-    }
+/// Returns a number that is usually below 3, and rarely up to `max`.
+fn skewed(random: &Rng, max: usize) -> usize {
+    random.index(if random.below(40) == 0 { max + 1 } else { 3 })
 }
 
 fn list(count: usize, page_bytes: usize) -> (Store, Tree) {
@@ -121,22 +111,22 @@ fn list(count: usize, page_bytes: usize) -> (Store, Tree) {
 #[test]
 fn operations_by_key_agree_with_a_btreemap() {
     for page_bytes in [1, 8, 64, 128, 200, 300, PAGE_BYTES] {
-        let mut random = Random(page_bytes as u64);
+        let random = Rng::new(page_bytes as u64);
         let (mut store, mut tree) = list(0, page_bytes);
         let mut model = BTreeMap::<Bytes, Bytes>::new();
         for step in 0..4000 {
             tree.is_scattered = true;
-            let key = Bytes::from("k".repeat(random.skewed(300)) + &random.below(200).to_string());
+            let key = Bytes::from("k".repeat(skewed(&random, 300)) + &random.below(200).to_string());
             let rank = model.range(..key.clone()).count();
             assert_eq!(store.run(&mut tree, |tree, pages| tree.rank(pages, &key)), rank);
             assert_eq!(store.run(&mut tree, |tree, pages| tree.get(pages, &key)).as_ref(), model.get(&key));
             // The tree grows and shrinks in turn.
             if random.below(10) < if step % 1000 < 600 { 9 } else { 2 } {
-                let value = Bytes::from(step.to_string().repeat(random.skewed(page_bytes)));
+                let value = Bytes::from(step.to_string().repeat(skewed(&random, page_bytes)));
                 let old = store.run(&mut tree, |tree, pages| tree.insert(pages, key.clone(), value.clone()));
                 assert_eq!(old, model.insert(key, value));
             } else {
-                let ranks = rank..rank + random.skewed(100);
+                let ranks = rank..rank + skewed(&random, 100);
                 let entries = store.run(&mut tree, |tree, pages| tree.entries(pages, ranks.clone()));
                 let expected = model.iter().skip(rank).take(ranks.len());
                 assert!(entries.iter().map(|entry| (&entry.key, &entry.value)).eq(expected));
@@ -156,15 +146,15 @@ fn operations_by_key_agree_with_a_btreemap() {
 #[test]
 fn operations_by_rank_agree_with_a_vec() {
     for page_bytes in [1, 64, 128, 300, PAGE_BYTES] {
-        let mut random = Random(page_bytes as u64);
+        let random = Rng::new(page_bytes as u64);
         let (mut store, mut tree) = list(0, page_bytes);
         let mut model = Vec::new();
         for step in 0..4000 {
-            let rank = [0, model.len(), random.below(model.len() + 1)][random.below(3)];
-            let value = Bytes::from(step.to_string().repeat(random.skewed(page_bytes)));
+            let rank = [0, model.len(), random.index(model.len() + 1)][random.index(3)];
+            let value = Bytes::from(step.to_string().repeat(skewed(&random, page_bytes)));
             match random.below(10) {
                 0..3 => {
-                    let ranks = rank..model.len().min(rank + random.skewed(200));
+                    let ranks = rank..model.len().min(rank + skewed(&random, 200));
                     store.run(&mut tree, |tree, pages| tree.remove_range(pages, ranks.clone()));
                     model.drain(ranks);
                 }
