@@ -18,10 +18,19 @@ use crate::value::{Value, format_double};
 /// A connection to a node of its own. A blocking command returns at once, as it does in a transaction.
 pub(super) struct Client {
     pub store: Store,
-    pub state: RefCell<ConnectionState>,
+    state: RefCell<ConnectionState>,
     pub runtime: Runtime,
     memory_bytes: usize,
     cluster_version: u32,
+}
+
+/// The requests that the store has received for something, and the pages that they have touched.
+#[derive(PartialEq, Debug)]
+pub(super) struct Cost {
+    pub loads: u64,
+    pub page_reads: u64,
+    pub page_writes: u64,
+    pub commits: u64,
 }
 
 fn connect(store: &Store, runtime: &Runtime, memory_bytes: usize, cluster_version: u32) -> ConnectionState {
@@ -77,6 +86,26 @@ impl Client {
     pub fn run(&self, command: &str) -> Value {
         let words = command.split(' ').map(|word| if word == "\"\"" { "" } else { word });
         self.run_args(&words.map(str::as_bytes).collect::<Vec<_>>())
+    }
+
+    /// Runs `script`, which declares `keys`.
+    pub fn eval(&self, script: &str, keys: &[&str]) -> Value {
+        let count = keys.len().to_string();
+        let words = ["eval", script, count.as_str()].into_iter().chain(keys.iter().copied());
+        self.run_args(&words.map(str::as_bytes).collect::<Vec<_>>())
+    }
+
+    /// Runs `action`, and returns what it has cost.
+    pub fn cost(&self, action: impl FnOnce()) -> Cost {
+        let before = self.store.0.lock().clone();
+        action();
+        let after = self.store.0.lock();
+        Cost {
+            loads: after.loads - before.loads,
+            page_reads: after.page_reads - before.page_reads,
+            page_writes: after.page_writes - before.page_writes,
+            commits: after.commits - before.commits,
+        }
     }
 
     /// Runs `commands` as a transaction, which must succeed.

@@ -14,7 +14,7 @@ use parking_lot::MutexGuard;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::store::{State, Store};
-use super::{batch, call, execute, gateway_in, silent_gateway};
+use super::{batch, call, execute, gateway_in, request, silent_gateway};
 use crate::batch::{Action, AtomicBatch, BatchOutcome};
 use crate::command::Request;
 use crate::executor::Executor;
@@ -48,6 +48,11 @@ impl Fixture {
             fixture.state().deadlines.insert(key, at_ms);
         }
         fixture
+    }
+
+    /// Without a topology, the executor cannot tell that a window spans groups.
+    async fn wait_for_topology(&self) {
+        drop(self.executor.gateway().begin(call().deadline()).await.expect("a topology"));
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -166,7 +171,7 @@ async fn script_reserves_its_undeclared_keys_from_the_start_after_a_conflict() {
 #[tokio::test(start_paused = true)]
 async fn only_a_repeated_stall_separates_the_groups_for_long() {
     let fixture = Fixture::new();
-    drop(fixture.executor.gateway().begin(call().deadline()).await.expect("a topology"));
+    fixture.wait_for_topology().await;
     fixture.state().latency = Duration::from_millis(900);
     let claim = |command| fixture.executor.queues().claims_of(&fixture.executor, &[batch(&[command])])[0];
     let is_separate = || claim("rename {a} {a}1") != claim("rename {a} {b}");
@@ -218,8 +223,7 @@ async fn script_that_stops_at_an_absent_key_needs_few_loads() {
 #[tokio::test(start_paused = true)]
 async fn window_is_one_commit_and_overlapping_windows_share_it() {
     let fixture = Fixture::new();
-    // Without a topology, the executor cannot tell that a window spans groups.
-    drop(fixture.executor.gateway().begin(call().deadline()).await.expect("a topology"));
+    fixture.wait_for_topology().await;
     let window = |commands: [&str; 2]| commands.map(|command| batch(&[command]));
     let first = window(["set {a} 1", "set {b}1 1"]);
     let second = window(["set {b}2 1", "getset {a} 2"]);
@@ -527,7 +531,7 @@ async fn script_that_writes_nothing_is_validated_before_the_last_run_of_its_retr
 async fn window_waits_for_a_freeze_only_once() {
     for command in ["set {a} 1", "set {b} 1", "incrbyfloat {b} 1"] {
         let fixture = Fixture::new();
-        drop(fixture.executor.gateway().begin(call().deadline()).await.expect("a topology"));
+        fixture.wait_for_topology().await;
         let window = [batch(&["get {a}"]), batch(&[command]), batch(&[command])];
         fixture.state().freeze_retry_ms = Some(0);
         let outcomes = fixture.executor.execute(&window).await;
@@ -542,8 +546,8 @@ async fn window_waits_for_a_freeze_only_once() {
 #[tokio::test(start_paused = true)]
 async fn queues_are_separate_for_accounts_and_during_an_outage_for_groups() {
     let executor = Executor::new(silent_gateway());
-    let first_claim = |caller: Caller, other_key: &'static str| {
-        let request = Request::resolve(["rename", "{a}", other_key].map(Bytes::from).into()).unwrap();
+    let first_claim = |caller: Caller, other_key: &str| {
+        let request = request(&format!("rename {{a}} {other_key}"));
         let call = Call { caller, ..call() };
         let window = [Arc::new(AtomicBatch::new(call, 0, vec![request.into()]))];
         executor.queues().claims_of(&executor, &window)[0]

@@ -128,8 +128,6 @@ fn random_picks_are_distinct_and_bounded() {
 fn search_of_a_list_reads_only_as_far_as_it_must() {
     let client = Client::new();
     fill(&client, "rpush l");
-    let before = client.store.0.lock().page_reads;
-    client.check(&[("lrem l -1 element-997", "1")]);
-    assert_eq!(client.store.0.lock().page_reads - before, 1);
+    assert_eq!(client.cost(|| client.check(&[("lrem l -1 element-997", "1")])).page_reads, 1);
     client.check(&[("lpos l element-998", "997"), ("lpos l element-3 rank -1", "3")]);
 }

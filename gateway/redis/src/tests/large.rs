@@ -34,10 +34,6 @@ fn client() -> Client {
     Client::of_node(LIMIT_BYTES_DEFAULT, SECOND)
 }
 
-fn eval(client: &Client, script: &str, key: &str) -> Value {
-    client.run_args(&[b"eval", script.as_bytes(), b"1", key.as_bytes()])
-}
-
 /// Returns `count` words that end with their numbers.
 fn numbered(word: &str, count: usize) -> String {
     (0..count).map(|index| format!("{word}{index}")).collect::<Vec<_>>().join(" ")
@@ -47,7 +43,7 @@ fn with_jobs(client: Client, count: usize) -> Client {
     let add = format!(
         "for id = 1, {count} do redis.call('rpush', KEYS[1], id) redis.call('hset', '{{q}}' .. id, 'n', id) end"
     );
-    assert_eq!(eval(&client, &add, "{q}wait"), Value::Null);
+    assert_eq!(client.eval(&add, &["{q}wait"]), Value::Null);
     client.forget_pages();
     client
 }
@@ -55,35 +51,27 @@ fn with_jobs(client: Client, count: usize) -> Client {
 #[test]
 fn script_drains_a_busy_queue_with_few_loads_and_one_commit() {
     let client = with_jobs(client(), 20_000);
-    let (loads, commits) = {
-        let mut store = client.store.0.lock();
-        // Another node keeps rewriting the list while it may.
-        store.after_load = Some(|store| {
-            assert!(store.reserved.len() <= 1, "the jobs need no reservation");
-            if store.reserved.is_empty() {
-                store.rows.get_mut(&b"{q}wait"[..]).expect("the list").1 += 1;
-            }
-        });
-        (store.loads, store.commits)
-    };
-    assert_eq!(eval(&client, DRAIN, "{q}wait"), Value::Integer(1));
-    let store = client.store.0.lock();
-    assert!(store.rows.keys().all(|key| !key.starts_with(b"{q}")));
+    // Another node keeps rewriting the list while it may.
+    client.store.0.lock().after_load = Some(|store| {
+        assert!(store.reserved.len() <= 1, "the jobs need no reservation");
+        if store.reserved.is_empty() {
+            store.rows.get_mut(&b"{q}wait"[..]).expect("the list").1 += 1;
+        }
+    });
+    let drain = client.cost(|| assert_eq!(client.eval(DRAIN, &["{q}wait"]), Value::Integer(1)));
+    assert!(client.store.0.lock().rows.keys().all(|key| !key.starts_with(b"{q}")));
     // Each read of a large request has 4096 keys.
-    assert!(store.loads - loads < 30, "{} loads", store.loads - loads);
-    assert_eq!(store.commits - commits, 1);
+    assert!(drain.loads < 30 && drain.commits == 1, "{drain:?}");
 }
 
 #[test]
 fn script_that_pops_a_long_list_loads_all_of_it_in_the_end() {
     let client = client();
     let fill = "for i = 1, 40000 do redis.call('rpush', KEYS[1], ('x'):rep(1000)) end";
-    assert_eq!(eval(&client, fill, "l"), Value::Null);
+    assert_eq!(client.eval(fill, &["l"]), Value::Null);
     client.forget_pages();
-    let before = client.store.0.lock().loads;
     let pop = "local n = 0 while redis.call('lpop', KEYS[1]) do n = n + 1 end return n";
-    assert_eq!(eval(&client, pop, "l"), Value::Integer(40_000));
-    let loads = client.store.0.lock().loads - before;
+    let loads = client.cost(|| assert_eq!(client.eval(pop, &["l"]), Value::Integer(40_000))).loads;
     assert!(loads < 60, "{loads} loads");
 }
 
@@ -154,7 +142,7 @@ fn slow_large_request_renews_its_leases_and_the_next_writer_outlasts_it() {
         let started = Instant::now();
         (execute(&executor, batch(&["lpushx {q}wait 0"])).await, started.elapsed())
     });
-    assert_eq!(eval(&client, DRAIN, "{q}wait"), Value::Integer(1));
+    assert_eq!(client.eval(DRAIN, &["{q}wait"]), Value::Integer(1));
     let (outcome, waited) = client.runtime.block_on(writer).expect("no panic");
     assert_eq!(outcome, BatchOutcome::Done(vec![Value::Integer(0)]));
     assert!(waited > TIMEOUT_DEFAULT, "{waited:?}");
@@ -204,7 +192,7 @@ fn blocking_pop_outlasts_a_reservation_unless_its_client_has_left() {
 #[test]
 fn request_beyond_the_limits_of_its_node_fails_whole_and_is_reported() {
     let client = Client::of_node(LIMIT_BYTES_MIN, SECOND);
-    assert_eq!(eval(&client, "return #('a'):rep(2^23)", "k"), Value::Integer(1 << 23));
+    assert_eq!(client.eval("return #('a'):rep(2^23)", &["k"]), Value::Integer(1 << 23));
     let memory = client.text("eval return(('a'):rep(2^25)) 0");
     assert!(memory.contains("20 MiB for its memory"), "{memory}");
 

@@ -108,10 +108,14 @@ fn gateway_at(env: &Environment, cluster_version: u32) -> Gateway {
     let groups =
         [1, 2].map(|gid| GroupRecord { gid, replicas: replicas.clone(), ..Default::default() }).into();
     let registry = Registry { revision: 1, shards: 2, nodes: vec![node], groups, ..Default::default() };
-    let config = ShardConfig { num: 1, shards: vec![1, 2], cluster_version };
+    gateway_of(env, NodeId(1), registry, ShardConfig { num: 1, shards: vec![1, 2], cluster_version })
+}
+
+/// Returns the gateway of `node` in a cluster whose topology never changes.
+fn gateway_of(env: &Environment, node: NodeId, registry: Registry, config: ShardConfig) -> Gateway {
     let view = TopologyView { config: Arc::new(config), registry: Arc::new(registry) };
     let topology = stream::iter([view]).chain(stream::pending()).boxed();
-    Gateway::new(GatewayOptions { cluster: ClusterId::default(), node: NodeId(1), topology }, env)
+    Gateway::new(GatewayOptions { cluster: ClusterId::default(), node, topology }, env)
 }
 
 /// Returns a server without access control.

@@ -10,6 +10,7 @@ use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_types::keys::{RESERVED_MESSAGE, split_database};
 use futures::future::join_all;
 
+use super::client::Cost;
 use super::{Client, batch, execute};
 use crate::batch::BatchOutcome;
 use crate::error;
@@ -31,41 +32,17 @@ fn with_list(length: usize) -> Client {
     client
 }
 
-#[derive(PartialEq, Debug)]
-struct Cost {
-    loads: u64,
-    page_reads: u64,
-    page_writes: u64,
-    commits: u64,
-}
-
-fn cost(client: &Client, action: impl FnOnce()) -> Cost {
-    let before = client.store.0.lock().clone();
-    action();
-    let after = client.store.0.lock();
-    Cost {
-        loads: after.loads - before.loads,
-        page_reads: after.page_reads - before.page_reads,
-        page_writes: after.page_writes - before.page_writes,
-        commits: after.commits - before.commits,
-    }
-}
-
 fn concurrently(client: &Client, batches: &[&[&str]]) -> Vec<BatchOutcome> {
     let executor = client.executor();
     client.runtime.block_on(join_all(batches.iter().map(|commands| execute(&executor, batch(commands)))))
-}
-
-fn eval(client: &Client, script: &str) -> Value {
-    client.run_args(&[b"eval", script.as_bytes(), b"0"])
 }
 
 #[test]
 fn write_loads_one_page_per_level_and_then_finds_them_in_the_cache() {
     let client = with_list(10_000);
     let write = || client.check(&[(&format!("lset l 5000 {}", element(0)), "OK")]);
-    assert_eq!(cost(&client, write), Cost { loads: 3, page_reads: 2, page_writes: 2, commits: 1 });
-    assert_eq!(cost(&client, write), Cost { loads: 1, page_reads: 0, page_writes: 2, commits: 1 });
+    assert_eq!(client.cost(write), Cost { loads: 3, page_reads: 2, page_writes: 2, commits: 1 });
+    assert_eq!(client.cost(write), Cost { loads: 1, page_reads: 0, page_writes: 2, commits: 1 });
     client.check(&[("lindex l 9000", &element(9000))]);
     assert_eq!(client.store.0.lock().validations, 0, "pages need none");
 }
@@ -73,9 +50,9 @@ fn write_loads_one_page_per_level_and_then_finds_them_in_the_cache() {
 #[test]
 fn concurrent_commands_and_scripts_load_their_pages_together() {
     let client = with_list(2000);
-    let writes = cost(&client, || drop(concurrently(&client, &[&["lset l 900 x"], &["lset l 1900 x"]])));
+    let writes = client.cost(|| drop(concurrently(&client, &[&["lset l 900 x"], &["lset l 1900 x"]])));
     assert_eq!((writes.loads, writes.commits), (2, 1));
-    let pops = cost(&client, || {
+    let pops = client.cost(|| {
         for (index, outcome) in concurrently(&client, &[&["lpop l"][..]; 256]).into_iter().enumerate() {
             assert_eq!(outcome, BatchOutcome::Done(vec![Value::bulk(element(index))]));
         }
@@ -83,7 +60,7 @@ fn concurrent_commands_and_scripts_load_their_pages_together() {
     assert!(pops.loads <= 7 && pops.commits == 1, "{pops:?}");
     let drain =
         "local n = 0 while redis.call('llen', 'l') > 0 do redis.call('lpop', 'l') n = n + 1 end return n";
-    let script = cost(&client, || assert_eq!(eval(&client, drain), Value::Integer(1744)));
+    let script = client.cost(|| assert_eq!(client.eval(drain, &[]), Value::Integer(1744)));
     assert!(script.loads <= 10, "{script:?}");
     client.check(&[("exists l", "0")]);
     assert_eq!(client.store.0.lock().pages(), 0);
@@ -147,7 +124,7 @@ fn transactions_share_a_commit_and_a_watch_fails_only_its_own() {
         exec("{l}b", 2, &["rpush l outdated", "del {l}b"]),
         exec("{l}b", 3, &["rpush l last"]),
     ];
-    let shared = cost(&client, || {
+    let shared = client.cost(|| {
         let outcomes = client.runtime.block_on(join_all(transactions));
         assert_eq!(outcomes[1..3], [BatchOutcome::WatchFailed, BatchOutcome::WatchFailed]);
     });
@@ -160,7 +137,7 @@ fn only_a_move_within_a_slot_keeps_the_pages() {
     let client = with_list(100);
     let pages = client.store.0.lock().pages();
     let moves = [("expire l 9000", "1"), ("rename l {l}2", "OK"), ("move {l}2 3", "1"), ("select 3", "OK")];
-    assert_eq!(cost(&client, || client.check(&moves)).page_writes, 0);
+    assert_eq!(client.cost(|| client.check(&moves)).page_writes, 0);
     client.check(&[("copy {l}2 l db 0", "1"), ("lset {l}2 50 x", "OK"), ("rename {l}2 other", "OK")]);
     client.forget_pages();
     client.check(&[("lindex l 50", &element(50)), ("persist l", "1"), ("set l 1", "OK"), ("select 3", "OK")]);
@@ -171,7 +148,7 @@ fn only_a_move_within_a_slot_keeps_the_pages() {
 #[test]
 fn trim_that_keeps_little_does_not_delete_each_page() {
     let client = with_list(10_000);
-    let trim = cost(&client, || client.check(&[("ltrim l 100 199", "OK")]));
+    let trim = client.cost(|| client.check(&[("ltrim l 100 199", "OK")]));
     assert!(trim.page_writes < 20 && client.store.0.lock().pages() < 20, "{trim:?}");
     client.forget_pages();
     client.check(&[("lindex l 50", &element(150))]);
@@ -189,7 +166,7 @@ fn large_collection_is_renamed_as_the_error_says_and_trimmed_at_both_ends() {
     assert!(client.text("copy {l}:new other").ends_with("copy its elements in parts"));
     client.check(&[("exists other", "0"), ("rename {l}:new l", "OK"), ("llen l", "120")]);
     client.forget_pages();
-    let trim = cost(&client, || client.check(&[("ltrim l 30 31", "OK"), ("llen l", "2")]));
+    let trim = client.cost(|| client.check(&[("ltrim l 30 31", "OK"), ("llen l", "2")]));
     assert_eq!((trim.page_reads, trim.page_writes), (2, 2));
 }
 
@@ -227,7 +204,7 @@ fn string_commands_refuse_a_collection() {
 fn select_outlasts_a_transaction_but_not_a_script() {
     let client = Client::new();
     client.multi(&["set k 0", "select 1", "set k 1", "select 16"]);
-    assert_eq!(eval(&client, "redis.call('select', 0) return redis.call('get', 'k')"), Value::bulk("0"));
+    assert_eq!(client.eval("redis.call('select', 0) return redis.call('get', 'k')", &[]), Value::bulk("0"));
     assert_eq!(client.multi(&["eval redis.call('select',0) 0", "get k"])[1], Value::bulk("1"));
     client.check(&[("multi", "OK"), ("select 2", "QUEUED"), ("discard", "OK"), ("get k", "1")]);
     client.check(&[("watch k", "OK"), ("set k 2", "OK"), ("multi", "OK"), ("select 2", "QUEUED")]);

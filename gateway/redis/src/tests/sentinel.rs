@@ -5,19 +5,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::{NodeRecord, Registry, ShardConfig, TopologyView};
+use flotilla_client::{NodeRecord, Registry, ShardConfig};
 use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
-use flotilla_gateway::{Gateway, GatewayOptions};
 use flotilla_server::auth::{Access, Enforcement};
 use flotilla_server::quota::ClientQuota;
-use flotilla_types::{ClusterId, NodeId};
-use futures::stream::{self, StreamExt};
+use flotilla_types::NodeId;
 use http_body_util::{BodyExt, Full};
 use tokio::time::{Instant, sleep};
 
 use super::client::render;
-use super::request;
+use super::{INFO, gateway_of, request};
 use crate::connection_state::ConnectionState;
 use crate::server::sentinel::monitor;
 use crate::{NodeInfo, RedisServer, dispatch};
@@ -63,12 +61,10 @@ impl Node {
         let registry =
             Registry { revision: 1, shards: 1, nodes: [1, 2, 3].map(record).into(), ..Default::default() };
         let config = ShardConfig { num: 1, shards: vec![1], cluster_version: 1 };
-        let view = TopologyView { config: config.into(), registry: registry.into() };
-        let topology = stream::iter([view]).chain(stream::pending()).boxed();
         let network = Arc::new(Links { own, isolated: isolated.clone() });
-        let options = GatewayOptions { cluster: ClusterId::default(), node: NodeId(own), topology };
-        let gateway = Gateway::new(options, &Environment { network, ..Environment::real() });
-        let info = NodeInfo { node: NodeId(own), version: "test", fsyncs: true };
+        let env = Environment { network, ..Environment::real() };
+        let gateway = gateway_of(&env, NodeId(own), registry, config);
+        let info = NodeInfo { node: NodeId(own), ..INFO };
         let server = RedisServer::new(&gateway, Access::new(Enforcement::Off), info);
         let closes = Arc::<AtomicU64>::default();
         let state = server.server.clone();

@@ -49,9 +49,7 @@ fn commands_on_a_large_sorted_set_read_few_pages() {
         ("zremrangebyrank z 1 -2", "4997"),
     ] {
         client.forget_pages();
-        let before = client.store.0.lock().page_reads;
-        client.check(&[step]);
-        assert!(client.store.0.lock().page_reads - before <= 6, "{step:?}");
+        assert!(client.cost(|| client.check(&[step])).page_reads <= 6, "{step:?}");
     }
     client.check(&[("zrange z 0 -1", "[0 4998]"), ("pexpiretime z", "9000000000000")]);
 }
@@ -68,11 +66,10 @@ fn large_ranges_are_removed_on_a_full_disk() {
 fn pipelined_pops_find_their_pages_together() {
     let client = with_members(5000);
     client.forget_pages();
-    let before = client.store.0.lock().loads;
     let window: Vec<_> = (0..20).map(|_| batch(&["zpopmin z"])).collect();
-    client.runtime.block_on(client.state.borrow().executor().execute(&window));
+    let pops = client.cost(|| drop(client.runtime.block_on(client.executor().execute(&window))));
     // The root, the lowest scores, and their names.
-    assert_eq!(client.store.0.lock().loads - before, 3);
+    assert_eq!(pops.loads, 3);
     client.check(&[("zcard z", "4980"), ("zmscore z 19 20", "[nil 20]"), ("zrank z 20", "0")]);
 }
 
@@ -80,9 +77,8 @@ fn pipelined_pops_find_their_pages_together() {
 fn commands_that_change_nothing_do_not_commit() {
     let client = with_members(2);
     client.check(&[("setbit b 3 1", "0")]);
-    let before = client.store.0.lock().commits;
-    client.check(&[("zadd z 1 1", "0"), ("zremrangebyscore z 5 9", "0"), ("setbit b 3 1", "1")]);
-    assert_eq!(client.store.0.lock().commits, before);
+    let steps = [("zadd z 1 1", "0"), ("zremrangebyscore z 5 9", "0"), ("setbit b 3 1", "1")];
+    assert_eq!(client.cost(|| client.check(&steps)).commits, 0);
 }
 
 #[test]

@@ -101,8 +101,7 @@ fn search_for_idle_entries_does_not_load_the_others() {
     let client = with_stream(100, &"v".repeat(5000));
     client.run("xreadgroup group g a streams s >");
     client.forget_pages();
-    let before = client.store.0.lock().page_reads;
-    client.check(&[("xautoclaim s g b 3600000 0", "[0-0 [] []]")]);
-    assert!(client.store.0.lock().page_reads - before < 25);
+    let search = client.cost(|| client.check(&[("xautoclaim s g b 3600000 0", "[0-0 [] []]")]));
+    assert!(search.page_reads < 25, "{search:?}");
     client.check(&[("xgroup destroy s g", "1"), ("xtrim s maxlen 0", "100"), ("type s", "stream")]);
 }
