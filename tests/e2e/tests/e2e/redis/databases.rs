@@ -35,9 +35,7 @@ async fn database_is_apart_from_other_databases_roles_and_apis() {
         root.expect("SET b secret EX 86400", "+OK").await;
     }
 
-    let tls = cluster.anonymous_tls();
-    let mut ada = Connection::open_with(&cluster, 1, Some(&tls)).await;
-    ada.expect(&format!("AUTH {token}"), "+OK").await;
+    let mut ada = Connection::log_in(&cluster, 1, &token).await;
     for (database, command, expected) in [
         (0, "LPOP a", "-NOPERM"),
         (0, "FLUSHDB", "-NOPERM"),
@@ -66,6 +64,7 @@ async fn database_is_apart_from_other_databases_roles_and_apis() {
     assert!(info.contains("cmdstat_rpush:calls=5,") && info.contains("errorstat_NOPERM:count=8\r"), "{info}");
 
     // Ada may read database 3, but not by its stored keys.
+    let tls = cluster.anonymous_tls();
     let stored = format!("{}%01%03", "%ff".repeat(8));
     for (request, status, part) in [
         ("GET /v1/kv/a", 409, "WRONG_TYPE"),
@@ -141,8 +140,7 @@ async fn check_key_sets_need_an_admin(cluster: &Cluster, token: &str) {
 }
 
 async fn check_share_of_patterns(cluster: &Cluster, token: &str) {
-    let mut user = Connection::open_with(cluster, 1, Some(&cluster.anonymous_tls())).await;
-    user.expect(&format!("AUTH {token}"), "+OK").await;
+    let mut user = Connection::log_in(cluster, 1, token).await;
     // Each of these counts as 64 of the user's 7168 patterns.
     let pattern = |number: usize| format!("{number:*<4090}");
     for number in 0..112 {
@@ -164,9 +162,7 @@ async fn status_names_a_user_who_has_its_share_of_the_connections() {
     cluster.node(1).limit_open_files(512);
     let mut connections = Vec::new();
     for _ in 0..14 {
-        let mut connection = Connection::open_with(&cluster, 1, Some(&cluster.anonymous_tls())).await;
-        connection.expect(&format!("AUTH {token}"), "+OK").await;
-        connections.push(connection);
+        connections.push(Connection::log_in(&cluster, 1, &token).await);
     }
     let status = cluster.flotilla(&["status"]).await;
     assert!(status.stdout.contains("user ada holds 14 redis_connections"), "{status:?}");

@@ -99,12 +99,19 @@ struct Connection {
 impl Connection {
     /// Connects to `node`. If the cluster is secure, presents the certificate of `root`.
     async fn open(cluster: &Cluster, node: u64) -> Self {
-        Self::open_with(cluster, node, cluster.credentials().tls.as_ref()).await
+        Self::connect(address(cluster, node), cluster.credentials().tls.clone()).await
     }
 
-    /// Connects to `node` with these certificates, or without TLS.
-    async fn open_with(cluster: &Cluster, node: u64, tls: Option<&Tls>) -> Self {
-        Self::connect(address(cluster, node), tls.cloned()).await
+    /// Connects to `node` of a secure cluster, without a certificate.
+    async fn open_anonymous(cluster: &Cluster, node: u64) -> Self {
+        Self::connect(address(cluster, node), Some(cluster.anonymous_tls())).await
+    }
+
+    /// Connects to `node` of a secure cluster as the user of `token`.
+    async fn log_in(cluster: &Cluster, node: u64, token: &str) -> Self {
+        let mut connection = Self::open_anonymous(cluster, node).await;
+        connection.expect(&format!("AUTH {token}"), "+OK").await;
+        connection
     }
 
     /// Replaces a connection that the node has closed. It does not repeat an `AUTH`.

@@ -129,9 +129,7 @@ async fn script_has_its_callers_permissions_and_only_its_user_or_an_admin_kills_
         let mut grants = vec![Grant::new(Permission::Read, "a/"), Grant::new(Permission::Write, "a/")];
         grants.extend(extra.map(|permission| Grant::new(permission, "")));
         let token = secure::add_user(&admin, name, grants).await;
-        let mut connection = Connection::open_with(&cluster, 1, Some(&cluster.anonymous_tls())).await;
-        connection.expect(&format!("AUTH {token}"), "+OK").await;
-        connection
+        Connection::log_in(&cluster, 1, &token).await
     };
     let mut ada = log_in("ada", Some(Permission::Script)).await;
     let mut bob = log_in("bob", Some(Permission::Script)).await;
@@ -184,14 +182,7 @@ async fn forwarded_script_has_its_callers_permissions() {
     let script = "redis.call('set', KEYS[1], 'x') return redis.call('get', 'b/secret')";
     let mut clients = Vec::new();
     for node in [1, 2] {
-        let mut ada = Connection::open_with(&cluster, node, Some(&cluster.anonymous_tls())).await;
-        eventually("the node has the user", WAIT_TIMEOUT, async || {
-            (ada.run(&format!("AUTH {token}")).await.starts_with("+OK"))
-                .then_some(())
-                .ok_or("no user".to_owned())
-        })
-        .await;
-        clients.push(ada);
+        clients.push(Connection::log_in(&cluster, node, &token).await);
     }
     eventually("ten scripts are forwarded", WAIT_TIMEOUT, async || {
         let mut forwarded = 0.0;

@@ -168,7 +168,7 @@ async fn check_large_values(connection: &mut Connection) {
     assert_eq!(exec(connection, &[&copies[0], &copies[1]]).await, "*2\r\n:1\r\n:1");
 }
 
-/// Units that exceed a limit, and clients that disconnect, share a queue with others.
+/// Requests that exceed a limit, and clients that disconnect, share a queue with others.
 async fn check_that_a_batch_survives_its_members(cluster: &Cluster) {
     const SCRIPT: &str = "local n = tonumber(ARGV[1]) \
                           if n > 0 then for i = 1, 5 do redis.call('setrange', 'extra' .. i, 2^23 - 1, 'x') end \
@@ -200,7 +200,7 @@ async fn check_permissions(cluster: &Cluster, root: &mut Connection) {
     let grants = grants.map(|(permission, prefix)| Grant::new(permission, prefix)).into();
     let token = secure::add_user(&cluster.client().await, "ada", grants).await;
     root.expect("MSET inbox/1 41 news/1 n own/1 o", "+OK").await;
-    let mut ada = Connection::open_with(cluster, 1, Some(&cluster.anonymous_tls())).await;
+    let mut ada = Connection::open_anonymous(cluster, 1).await;
     ada.expect("GET own/1", "-NOAUTH").await;
     ada.expect(&format!("AUTH {token}"), "+OK").await;
     let reads = "GET @,GETEX @,GETDEL @,GETSET @ 1,SET @ 1 nx Get,GETRANGE @ 0 1,INCR @,DECRBY @ 0,\
@@ -257,14 +257,11 @@ async fn gateways_that_contend_for_hot_keys_all_make_progress_and_lose_no_update
     let up = key_in_shard(0, SHARDS, 0);
     let down = key_in_shard(SHARDS - 1, SHARDS, 0);
     let transfer = [format!("INCRBYFLOAT {down} -1"), format!("INCRBYFLOAT {up} 1")];
-    let finished = &[(); 3].map(|()| AtomicBool::new(false));
-    let cluster_ref = &cluster;
+    let finished = [(); 3].map(|()| AtomicBool::new(false));
     let is_finished = || finished.iter().all(|node| node.load(Ordering::Relaxed));
-    let transfer = &transfer;
-    let is_finished = &is_finished;
     // Every gateway stays busy until all have made progress, so one that always won would starve the others.
-    let writers = (0..3 * CLIENTS_PER_NODE).map(|index| async move {
-        let mut connection = Connection::open(cluster_ref, 1 + index as u64 % 3).await;
+    let writers = (0..3 * CLIENTS_PER_NODE).map(async |index: usize| {
+        let mut connection = Connection::open(&cluster, 1 + index as u64 % 3).await;
         let mut seen = Vec::new();
         while !is_finished() {
             seen.push(integer(&exec(&mut connection, &[&transfer[0], &transfer[1]]).await));

@@ -58,13 +58,8 @@ async fn backlog_is_cleaned_up_with_one_request_while_others_write() {
         start(Cluster::single_node().weight(Weight::Medium).setting("memory_limit_bytes", 4_u64 << 30)).await;
     let mut client = Connection::open(&cluster, 1).await;
 
-    fill(
-        &mut client,
-        30_000,
-        10_000,
-        "redis.call('rpush', 'wait', i) redis.call('hset', 'job:' .. i, 'n', i)",
-    )
-    .await;
+    let add_job = "redis.call('rpush', 'wait', i) redis.call('hset', 'job:' .. i, 'n', i)";
+    fill(&mut client, 30_000, 10_000, add_job).await;
     assert_eq!(beside_writes(&cluster, &["EVAL", DRAIN, "1", "wait"], "RPUSH wait 0").await, ":1");
     client.expect("EXISTS job:1 job:30000", ":0").await;
 
@@ -92,8 +87,7 @@ async fn log_and_status_name_the_user_and_the_command_that_does_not_fit() {
     let cluster = start(one_small_node().secure()).await;
     let grants = vec![Grant::new(Permission::Read, "k")];
     let token = secure::add_user(&cluster.client().await, "ada", grants).await;
-    let mut ada = Connection::open_with(&cluster, 1, Some(&cluster.anonymous_tls())).await;
-    ada.expect(&format!("AUTH {token}"), "+OK").await;
+    let mut ada = Connection::log_in(&cluster, 1, &token).await;
     let keys: String = (0..110_000).map(|index| format!(" k{index}")).collect();
     for _ in 0..2 {
         assert!(ada.run(&format!("MGET{keys}")).await.starts_with("-ERR the request reads more than 104857"));

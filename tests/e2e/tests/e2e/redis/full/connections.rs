@@ -6,7 +6,7 @@ use flotilla_e2e::cluster::Cluster;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{sleep, timeout};
 
-use crate::redis::{Connection, encode, one_small_node, start};
+use crate::redis::{Connection, address, encode, one_small_node, start};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
@@ -208,12 +208,12 @@ async fn client_that_reads_late_gets_every_reply_or_one_clear_error() {
 #[tokio::test(flavor = "multi_thread")]
 async fn secure_port_refuses_plaintext_and_large_commands_before_authentication() {
     let cluster = start(Cluster::single_node().secure()).await;
-    let replies = replies_until_closed(Connection::open_with(&cluster, 1, None).await, b"PING\r\n").await;
+    let plaintext = Connection::connect(address(&cluster, 1), None).await;
+    let replies = replies_until_closed(plaintext, b"PING\r\n").await;
     assert!(matches!(&replies[..], [reply] if reply.starts_with("-ERR") && reply.contains("rediss://")));
 
-    let anonymous = cluster.anonymous_tls();
     for (input, length) in [("*11\r\n", "multibulk"), ("*1\r\n$16385\r\n", "bulk")] {
-        let connection = Connection::open_with(&cluster, 1, Some(&anonymous)).await;
+        let connection = Connection::open_anonymous(&cluster, 1).await;
         let error = format!("-ERR Protocol error: unauthenticated {length} length");
         assert_eq!(replies_until_closed(connection, input.as_bytes()).await, [error]);
     }

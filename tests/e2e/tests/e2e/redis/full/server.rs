@@ -107,7 +107,7 @@ async fn user_sees_only_its_keys_and_changes_of_its_rights_reach_an_open_connect
     let c = populate(&mut root, "c/", 80).await;
     populate(&mut root, "b/", 20).await;
 
-    let mut ada = Connection::open_with(&cluster, 1, Some(&cluster.anonymous_tls())).await;
+    let mut ada = Connection::open_anonymous(&cluster, 1).await;
     for command in ["PING", "GET a/1", "HELLO 3", "INFO", "SCAN 0", "CLUSTER SLOTS", "COMMAND", "MULTI"] {
         ada.expect(command, "-NOAUTH").await;
     }
@@ -154,7 +154,7 @@ async fn user_sees_only_its_keys_and_changes_of_its_rights_reach_an_open_connect
     root.expect("FLUSHDB", "+OK").await;
     secure::change_access(&admin, Change::DisableUser("ada".into())).await;
     assert_eq!(ada.read().await, None, "the idle connection is closed");
-    let mut ada = Connection::open_with(&cluster, 1, Some(&cluster.anonymous_tls())).await;
+    let mut ada = Connection::open_anonymous(&cluster, 1).await;
     ada.expect(&format!("AUTH {token}"), "-WRONGPASS").await;
 
     for parts in [["request denied", "belongs to another user"], ["redis FLUSHDB", "deleted 180 keys"]] {
