@@ -1,25 +1,15 @@
 //! A deterministic synthetic history: 40 seconds with faults, elections, a move and an optional stale read.
 
 use flotilla_checker::history::*;
-use flotilla_types::shard_of_key;
+use flotilla_env::Rng;
 
-pub const SECOND: u64 = 1_000_000_000;
+const SECOND: u64 = 1_000_000_000;
 const MS: u64 = 1_000_000;
 const SHARDS: u32 = 12;
 const NODES: u64 = 5;
 
 /// The key of the stale read. It contains markup, to test escaping.
-pub const KEY: &str = "ship<script>document.title='run'</script>&\"'";
-
-/// A linear congruential generator. The quality of its output does not matter here.
-pub struct Lcg(pub u64);
-
-impl Lcg {
-    pub fn next(&mut self, below: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % below
-    }
-}
+const KEY: &str = "ship<script>document.title='run'</script>&\"'";
 
 /// Returns the nodes of a group. The first is the initial leader.
 fn members(gid: u64) -> [u64; 3] {
@@ -34,13 +24,6 @@ fn leader(gid: u64, at: u64) -> (u64, u64) {
         2 if at > 17 * SECOND => (third, 5),
         _ => (first, 2),
     }
-}
-
-/// Returns the end of the group's outage, if it has one at time `at`.
-fn outage_end(gid: u64, at: u64) -> Option<u64> {
-    let outages = [(1, 5_000, 6_500), (2, 16_000, 17_100), (3, 10_200, 12_900)];
-    let hit = outages.iter().find(|(g, from, to)| *g == gid && (from * MS..to * MS).contains(&at));
-    hit.map(|(_, _, to)| to * MS)
 }
 
 fn owner(shard: u32, at: u64) -> u64 {
@@ -134,41 +117,20 @@ fn views() -> Vec<HistoryLine> {
     lines
 }
 
-/// Generates about `operations` operations from eight closed-loop clients.
-fn traffic(operations: u64) -> Vec<HistoryLine> {
-    let mut rng = Lcg(7);
-    let think = 40 * SECOND * 8 / operations;
-    let mut lines = Vec::new();
-    for mut client in 1..=8 {
-        let mut at = rng.next(think);
-        while at < 39 * SECOND {
-            let key = format!("key-{}", rng.next(300));
-            let gid = owner(shard_of_key(key.as_bytes(), SHARDS).0, at);
-            let latency = MS / 2 + rng.next(2 * MS);
-            let tail = rng.next(100);
-            let returned = at + if tail == 0 { latency * 20 } else { latency };
-            let value = ByteString::from(format!("v{}", lines.len()));
-            let action = if rng.next(2) == 0 { Action::Get } else { Action::Put { value } };
-            let returned = outage_end(gid, at).map_or(returned, |until| until + latency);
-            let outcome = match (returned - at > 900 * MS, rng.next(50)) {
-                (true, 0..25) => OpOutcome::Unknown { reason: "deadline exceeded".into() },
-                (false, 0) => OpOutcome::Fail { reason: "not the owner".into() },
-                _ => OpOutcome::Ok(OpReply { done: true, gid: Some(gid), ..OpReply::default() }),
-            };
-            let returned_ns = (!matches!(outcome, OpOutcome::Unknown { .. })).then_some(returned);
-            lines.push(HistoryLine::Op(Operation {
-                client,
-                key: key.into(),
-                action,
-                called_ns: at,
-                returned_ns,
-                outcome,
-            }));
-            client += if returned_ns.is_none() { 8 } else { 0 };
-            at = returned + think / 2 + rng.next(think);
-        }
-    }
-    lines
+/// Returns `operations` acknowledged reads, spread evenly over `span_ns`.
+fn traffic(operations: u64, span_ns: u64) -> Vec<HistoryLine> {
+    let get = |number: u64| {
+        let called_ns = number * (span_ns / operations);
+        HistoryLine::Op(Operation {
+            client: number,
+            key: format!("key-{}", number % 5_000).into(),
+            action: Action::Get,
+            called_ns,
+            returned_ns: Some(called_ns + MS),
+            outcome: OpOutcome::Ok(OpReply { done: true, ..OpReply::default() }),
+        })
+    };
+    (0..operations).map(get).collect()
 }
 
 /// Returns the operations on [`KEY`]. The second to last is a stale read.
@@ -267,14 +229,14 @@ pub fn history(operations: u64, anomaly: Anomaly) -> Vec<HistoryLine> {
         params,
     })];
     lines.extend(faults().into_iter().map(HistoryLine::Fault));
-    lines.extend([views(), traffic(operations), events()].concat());
+    lines.extend([views(), traffic(operations, 39 * SECOND), events()].concat());
     if anomaly == Anomaly::StaleRead {
         lines.extend(stale_read());
         let message = format!(
             "key {KEY}: client 103 read \"blue\" (version 13), \
              though \"red\" (version 14) was acknowledged to client 101 before the read was called"
         );
-        let [at_ns, by] = [26_009 * MS, 0];
+        let at_ns = 26_009 * MS;
         lines.push(HistoryLine::Violation(Violation {
             at_ns,
             check: "version".into(),
@@ -283,13 +245,13 @@ pub fn history(operations: u64, anomaly: Anomaly) -> Vec<HistoryLine> {
         }));
         let message = "key: the history is not linearizable".to_owned();
         lines.push(HistoryLine::Violation(Violation {
-            at_ns: at_ns + by,
+            at_ns,
             check: "wgl".into(),
             message,
             key: Some(KEY.into()),
         }));
     }
-    let counts = [("elected", 2), ("checked_version", 1)];
+    let counts = [("elected", 2), ("restarts", 1)];
     let counts = counts.map(|(name, count)| (name.to_owned(), count)).into();
     lines.push(HistoryLine::End(RunEnd { at_ns: 40 * SECOND, healed_ns: Some(32 * SECOND), counts }));
     lines
@@ -297,16 +259,16 @@ pub fn history(operations: u64, anomaly: Anomaly) -> Vec<HistoryLine> {
 
 /// Returns a long history with many nodes, shards and faults, to test that the page stays small and readable.
 pub fn large_history() -> Vec<HistoryLine> {
-    let mut rng = Lcg(11);
+    let rng = Rng::new(11);
     let mut lines = Vec::new();
     let kinds =
         ["kill", "pause", "partition_halves", "slow_disk", "delay", "power_loss", "cut_clients", "clock"];
     for at in 0..120 {
-        let from = at * 5 * SECOND + rng.next(SECOND);
-        let kind = kinds[rng.next(8) as usize];
-        let until_ns = Some(from + rng.next(6 * SECOND));
+        let from = at * 5 * SECOND + rng.below(SECOND);
+        let kind = kinds[rng.index(8)];
+        let until_ns = Some(from + rng.below(6 * SECOND));
         let [detail, evidence] = ["drawn", "seen"].map(str::to_owned);
-        let nodes = vec![1 + rng.next(9)];
+        let nodes = vec![1 + rng.below(9)];
         lines.push(HistoryLine::Fault(Fault {
             at_ns: from,
             until_ns,
@@ -320,11 +282,11 @@ pub fn large_history() -> Vec<HistoryLine> {
     let mut leads: Vec<(u64, u64)> = (0..7).map(|gid| (1 + gid, 1)).collect();
     for tick in 0..1_200 {
         let at_ns = tick * SECOND / 2;
-        if rng.next(8) == 0 {
-            leads[rng.next(7) as usize] = (1 + rng.next(9), tick + 2);
+        if rng.below(8) == 0 {
+            leads[rng.index(7)] = (1 + rng.below(9), tick + 2);
         }
-        if rng.next(4) == 0 {
-            owners[rng.next(64) as usize] = 1 + rng.next(6);
+        if rng.below(4) == 0 {
+            owners[rng.index(64)] = 1 + rng.below(6);
         }
         for node in 1..=9 {
             let view = |gid: u64| {
@@ -354,15 +316,7 @@ pub fn large_history() -> Vec<HistoryLine> {
             lines.push(HistoryLine::View(NodeView { at_ns, node, replicas: Some(replicas) }));
         }
     }
-    for at in 0..200_000 {
-        let called_ns = at * 3 * MS;
-        let client = at % 16;
-        let key = format!("k{}", rng.next(5_000)).into();
-        let action = Action::Get;
-        let returned_ns = Some(called_ns + MS + rng.next(30 * MS));
-        let outcome = OpOutcome::Ok(OpReply { done: true, ..OpReply::default() });
-        lines.push(HistoryLine::Op(Operation { client, key, action, called_ns, returned_ns, outcome }));
-    }
+    lines.extend(traffic(200_000, 599 * SECOND));
     lines.push(HistoryLine::End(RunEnd { at_ns: 600 * SECOND, ..RunEnd::default() }));
     lines
 }
