@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
 use std::thread;
-use std::time::Instant;
 
 use crate::byte_string::ByteString;
 use crate::history::{OpOutcome, Operation, Violation};
@@ -74,10 +73,10 @@ pub fn check_history(history: &[Operation]) -> Verdicts {
 pub fn check_history_with_limits(history: &[Operation], limits: &CheckLimits) -> Verdicts {
     let keys = group_by_key(history);
     let per_checker = thread::scope(|scope| {
-        let porcupine = scope.spawn(|| timed(|| porcupine::check(&keys, limits)));
-        let version = timed(|| version::check(&keys, limits));
-        let wgl = timed(|| wgl::check(&keys, limits));
-        let append = timed(|| append::check(&keys));
+        let porcupine = scope.spawn(|| porcupine::check(&keys, limits));
+        let version = version::check(&keys, limits);
+        let wgl = wgl::check(&keys, limits);
+        let append = append::check(&keys);
         vec![version, wgl, porcupine.join().unwrap_or_else(|panic| resume_unwind(panic)), append]
     });
     let disagreements = disagreements(history, &per_checker);
@@ -86,18 +85,12 @@ pub fn check_history_with_limits(history: &[Operation], limits: &CheckLimits) ->
 
 /// Runs only the `append` checker, which needs neither versions nor a search.
 pub fn check_appends(history: &[Operation]) -> Verdict {
-    timed(|| append::check(&group_by_key(history)))
+    append::check(&group_by_key(history))
 }
 
 /// Runs only the `wgl` checker, which needs no versions.
 pub fn check_linearizable(history: &[Operation], limits: &CheckLimits) -> Verdict {
-    timed(|| wgl::check(&group_by_key(history), limits))
-}
-
-fn timed(check: impl FnOnce() -> Verdict) -> Verdict {
-    let started = Instant::now();
-    let verdict = check();
-    Verdict { elapsed: started.elapsed(), ..verdict }
+    wgl::check(&group_by_key(history), limits)
 }
 
 fn flagged_keys(verdict: &Verdict) -> BTreeSet<&ByteString> {

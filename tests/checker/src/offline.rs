@@ -121,6 +121,6 @@ impl NodeChecker {
 }
 
 /// Returns the run's `shards` parameter, if it is a positive integer.
-pub fn shard_count(run: &RunInfo) -> Option<u32> {
+fn shard_count(run: &RunInfo) -> Option<u32> {
     run.params.get("shards")?.parse().ok().filter(|shards| *shards > 0)
 }

@@ -16,8 +16,6 @@ pub struct Verdict {
     pub undecided: Vec<(ByteString, String)>,
     /// The violations found.
     pub violations: Vec<Violation>,
-    /// The checker's running time.
-    pub elapsed: Duration,
 }
 
 /// The parameters and search limits of the checkers. A key that exceeds a search limit is reported as

@@ -175,8 +175,8 @@ fn run_one_seed(arguments: &CliArgs, seed: u64) -> anyhow::Result<bool> {
         write_history(path, &outcome.lines)?;
     }
     if let Some(path) = &arguments.report {
-        let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
-        flotilla_checker::report::write(&outcome.lines, BufWriter::new(file))?;
+        let page = flotilla_checker::report::page(&outcome.lines);
+        std::fs::write(path, page).with_context(|| format!("create {}", path.display()))?;
     }
     if !passed && arguments.summary {
         std::fs::create_dir_all(&arguments.failures)?;

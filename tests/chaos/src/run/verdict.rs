@@ -158,7 +158,6 @@ impl CheckerResults {
             all.keys += part.keys;
             all.undecided.append(&mut part.undecided);
             all.violations.append(&mut part.violations);
-            all.elapsed += part.elapsed;
         }
     }
 

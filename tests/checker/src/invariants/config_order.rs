@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::{Invariant, ReplicaId, running_replicas, violation};
-use crate::history::{NodeView, ReplicaView, Violation};
+use crate::history::{NodeView, ReplicaView, ShardView, Violation};
 
 /// Checks that each replica's config numbers only increase.
 #[derive(Default)]
@@ -46,13 +46,11 @@ impl Invariant for ConfigOrder {
 impl LatestConfigs {
     fn check(&mut self, replica: &ReplicaView) -> Option<String> {
         let before = std::mem::replace(&mut self.config, replica.config);
-        // Entries are kept after a shard leaves: if it returns, it must not be at an earlier config.
-        let shards: Vec<(u32, u64)> =
-            replica.shards.iter().map(|shard| (shard.shard, shard.config)).collect();
         if replica.config < before {
             return Some(format!("replica config went back from {before} to {}", replica.config));
         }
-        for (shard, config) in shards {
+        // Entries are kept after a shard leaves: if it returns, it must not be at an earlier config.
+        for &ShardView { shard, config, .. } in &replica.shards {
             let before = self.shards.insert(shard, config).unwrap_or_default();
             if config < before {
                 return Some(format!("the config of shard {shard} went back from {before} to {config}"));

@@ -16,7 +16,7 @@
 //! | `terms`               | [`TermMonotonicity`]                 | every view              |
 //! | `leaders`             | [`ElectionSafety`]                   | every view              |
 //! | `reported-quorum`     | [`ReportedQuorum`]                   | every view              |
-//! | `commit_monotonicity` | [`CommitMonotonicity`]               | every view              |
+//! | `commits`             | [`CommitMonotonicity`]               | every view              |
 //! | `jobs`                | [`JobStateOrder`]                    | every view              |
 //! | `dump-consistency`    | [`FreezeSafety`]                     | every view              |
 //! | `dump-consistency`    | [`dump_consistency`]                 | after reading a dump    |

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use crate::expiry;
-use crate::history::{ByteString, OpOutcome, OpReply, Operation, Violation};
+use crate::history::{ByteString, OpReply, Operation, Violation};
+use crate::model::reply_of;
 
 /// The result of [`check`].
 #[derive(Debug, Default)]
@@ -50,8 +51,5 @@ pub fn check(history: &[Operation], has_clock_resets: bool) -> CheckedReplies {
 }
 
 fn replies(history: &[Operation]) -> impl Iterator<Item = (&Operation, &OpReply)> {
-    history.iter().filter_map(|op| match &op.outcome {
-        OpOutcome::Ok(reply) => Some((op, reply)),
-        OpOutcome::Fail { .. } | OpOutcome::Unknown { .. } => None,
-    })
+    history.iter().filter_map(|op| Some((op, reply_of(op)?)))
 }

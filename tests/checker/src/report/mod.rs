@@ -18,8 +18,6 @@ mod sections;
 mod time;
 mod timeline;
 
-use std::io;
-
 use serde::Serialize;
 
 use crate::history::HistoryLine;
@@ -70,14 +68,6 @@ pub fn page(lines: &[HistoryLine]) -> String {
         format!("<script>{SCRIPT}</script>"),
     ];
     document(&sections::name(&history), &body.concat())
-}
-
-/// Writes the report of one run to `out`.
-///
-/// # Errors
-/// Returns the I/O error if writing to `out` fails.
-pub fn write(lines: &[HistoryLine], mut out: impl io::Write) -> io::Result<()> {
-    out.write_all(page(lines).as_bytes())
 }
 
 /// The element by which every page can be recognized as a report.

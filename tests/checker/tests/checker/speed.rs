@@ -19,8 +19,7 @@ fn shape(operations: usize) -> HistoryShape {
     }
 }
 
-/// Generates and checks a history of `operations` operations. Prints each checker's time and returns the
-/// total.
+/// Generates and checks a history of `operations` operations. Returns how long the check took.
 fn time_check(operations: usize) -> Duration {
     let shape = shape(operations);
     let started = Instant::now();
@@ -33,7 +32,7 @@ fn time_check(operations: usize) -> Duration {
     );
     let elapsed = started.elapsed();
     for verdict in &verdicts.per_checker {
-        println!("{verdict} in {:?}", verdict.elapsed);
+        println!("{verdict}");
     }
     println!("{} operations checked in {elapsed:?}", history.len());
     assert!(verdicts.all_passed(), "{:?}", verdicts.violations().next());

@@ -14,7 +14,7 @@ use super::mutation::MigrationMutation;
 use super::state::{Message, MigrationState};
 
 impl MigrationModel {
-    /// Returns every message that a `Live` owner or a worker could send in `state`. All are sent at once:
+    /// Returns every message that a live owner or a worker could send in `state`. All are sent at once:
     /// sending one later is equivalent to the network delaying it.
     pub(super) fn outgoing_messages(&self, state: &MigrationState) -> Vec<Message> {
         let mut messages = Vec::new();

@@ -206,7 +206,7 @@ impl MigrationModel {
     }
 
     /// Returns whether `step` is retried until it succeeds. That holds for claims, checkpoints, the release
-    /// of a crashed owner's lease, and the messages that a `Live` owner or worker is still sending.
+    /// of a crashed owner's lease, and the messages that a live owner or worker is still sending.
     fn is_retried(&self, state: &MigrationState, step: &MigrationStep, outgoing: &[Message]) -> bool {
         match *step {
             MigrationStep::Claim(_) | MigrationStep::TakeCheckpoint(..) => true,
