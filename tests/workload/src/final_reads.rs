@@ -18,34 +18,17 @@ const READERS: usize = 8;
 /// The delay between attempts to connect or to read a key.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The error returned when some keys cannot be read in time. A healed cluster must serve every key.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error(
-    "{} keys could not be read within {:.1} s, including {}: {reason}",
-    keys.len(),
-    timeout.as_secs_f64(),
-    keys[0]
-)]
-pub struct FinalReadError {
-    /// The keys that were not read. Never empty.
-    pub keys: Vec<String>,
-    /// The timeout that expired.
-    pub timeout: Duration,
-    /// The last failure for the first of `keys`, or a note that no reader could connect.
-    pub reason: String,
-}
-
 /// Reads each key until a read succeeds and returns no value with a short TTL, and records every attempt. The
 /// readers use client numbers from `first_client` on.
 ///
 /// # Errors
-/// Returns a [`FinalReadError`] if a key is still unreadable, or its value has not expired, after `timeout`.
+/// Fails if a key is still unreadable, or its value has not expired, after `timeout`.
 pub async fn final_reads(
     context: &WorkloadContext,
     first_client: u64,
     keys: Vec<String>,
     timeout: Duration,
-) -> Result<(), Box<FinalReadError>> {
+) -> Result<(), String> {
     let deadline = Instant::now() + timeout;
     let remaining = Arc::new(Mutex::new(keys));
     let mut readers = JoinSet::new();
@@ -55,12 +38,11 @@ pub async fn final_reads(
     let failed: Vec<(String, String)> = readers.join_all().await.into_iter().flatten().collect();
     let mut unread: Vec<String> = failed.iter().map(|(key, _)| key.clone()).collect();
     unread.append(&mut remaining.lock());
-    if unread.is_empty() {
-        return Ok(());
-    }
+    let Some(first) = unread.first() else { return Ok(()) };
     let reason =
         failed.into_iter().next().map_or_else(|| "no client could connect".to_owned(), |(_, reason)| reason);
-    Err(Box::new(FinalReadError { keys: unread, timeout, reason }))
+    let seconds = timeout.as_secs_f64();
+    Err(format!("{} keys could not be read within {seconds:.1} s, including {first}: {reason}", unread.len()))
 }
 
 fn failure_reason(outcome: OpOutcome) -> String {

@@ -73,7 +73,7 @@ pub use self::redis::pubsub::run_pubsub;
 pub use admins::{AdminOpCounts, AdminOptions, AdminWorkload};
 pub use context::WorkloadContext;
 pub use execute::execute;
-pub use final_reads::{FinalReadError, final_reads};
+pub use final_reads::final_reads;
 pub use http::HttpTarget;
 pub use http_watch::run_http_watch;
 pub use locks::{Clocks, LockWorkload};

@@ -9,12 +9,6 @@ pub trait HistorySink: Send + Sync + 'static {
     fn put(&self, line: HistoryLine);
 }
 
-impl<F: Fn(HistoryLine) + Send + Sync + 'static> HistorySink for F {
-    fn put(&self, line: HistoryLine) {
-        self(line);
-    }
-}
-
 /// A sink that keeps the lines in memory, in arrival order.
 #[derive(Debug, Default)]
 pub struct MemorySink {

@@ -16,12 +16,6 @@ pub struct Stopwatch {
     last: Arc<AtomicU64>,
 }
 
-impl Default for Stopwatch {
-    fn default() -> Self {
-        Self::start()
-    }
-}
-
 impl Stopwatch {
     /// Starts a clock at 0.
     pub fn start() -> Self {

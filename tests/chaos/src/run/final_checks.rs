@@ -67,7 +67,7 @@ pub(crate) async fn check_final_state(
         );
     }
     if let Err(unread) = final_reads(client_factory, FINAL_READER_ID_BASE, keys, recovery_timeout).await {
-        ctx.recorder.violation("convergence", &unread.to_string());
+        ctx.recorder.violation("convergence", &unread);
     }
 }
 
