@@ -86,14 +86,6 @@ pub(super) async fn kill_during_snapshot_install(
 
 /// Waits until a leader has purged entries that were committed after `node` went down.
 pub(crate) async fn wait_until_log_purged(ctx: &RunContext, node: u64) {
-    let mut statuses = ctx.statuses.clone();
-    // Skip one status update: its poll may have started before the kill.
-    statuses.mark_unchanged();
-    for _ in 0..2 {
-        if statuses.changed().await.is_err() {
-            return;
-        }
-    }
     let mut committed_at_kill = BTreeMap::new();
     let is_purged = |status: &ClusterStatus| {
         status.committed_on(node).into_iter().any(|(gid, committed)| {
@@ -101,7 +93,7 @@ pub(crate) async fn wait_until_log_purged(ctx: &RunContext, node: u64) {
             status.purged.get(&gid).is_some_and(|purged| *purged > committed_at_kill)
         })
     };
-    drop(statuses.wait_for(is_purged).await);
+    ctx.wait_for_status(is_purged).await;
 }
 
 /// Waits until a replica in the data directory `data` is installing a snapshot.

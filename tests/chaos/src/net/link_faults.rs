@@ -1,9 +1,10 @@
 //! The current fault of each directed link. Fault injectors set it and the proxies apply it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use flotilla_test_support::link::{Link, LinkFault};
+use parking_lot::Mutex;
 
 /// All directed links, keyed by `(from, to)`. Clones share the same state.
 #[derive(Clone, Debug, Default)]
@@ -14,8 +15,7 @@ pub(crate) struct Links {
 impl Links {
     /// Returns the link, creating it in the healthy state on first use.
     pub fn link(&self, from: u64, to: u64) -> Arc<Link> {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
-        links.entry((from, to)).or_default().clone()
+        self.links.lock().entry((from, to)).or_default().clone()
     }
 
     /// Applies `fault` to all `links`.

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener as StdListener, TcpStream as StdStream};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use flotilla_test_support::ports;
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::netns::{NetNamespace, Subnet, create_bridge};
@@ -82,7 +83,7 @@ impl Network {
 
     /// Records the current pid of `node`.
     pub fn record_pid(&self, node: u64, pid: u32) {
-        self.pids.lock().unwrap_or_else(PoisonError::into_inner).insert(node, pid);
+        self.pids.lock().insert(node, pid);
     }
 
     /// Returns the node that opened a connection from `peer` to `local_addr`, or [`CLIENTS`].
@@ -90,7 +91,7 @@ impl Network {
         if let (Some((subnet, _)), IpAddr::V4(address)) = (&self.namespaces, peer.ip()) {
             return subnet.node_at(address);
         }
-        let pids = self.pids.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let pids = self.pids.lock().clone();
         node_owning_socket(peer, local_addr, &pids.into_iter().collect::<Vec<_>>())
     }
 

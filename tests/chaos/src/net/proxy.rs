@@ -1,7 +1,6 @@
 //! The fault-injecting TCP proxy in front of each node.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use flotilla_test_support::link::{LinkFault, LinkPair, relay};
 use tokio::net::{TcpListener, TcpStream};
@@ -26,7 +25,7 @@ impl Proxy {
     pub async fn run(self, listener: TcpListener) {
         let mut connections = JoinSet::new();
         let proxy = std::sync::Arc::new(self);
-        let connection_count = AtomicU64::new(0);
+        let mut connection_count = 0;
         loop {
             while connections.try_join_next().is_some() {}
             // Treat accept errors, such as running out of file descriptors, as transient.
@@ -34,7 +33,8 @@ impl Proxy {
                 tokio::time::sleep(std::time::Duration::from_millis(10)).await;
                 continue;
             };
-            let seed = proxy.node << 32 | connection_count.fetch_add(1, Ordering::Relaxed);
+            let seed = proxy.node << 32 | connection_count;
+            connection_count += 1;
             connections.spawn(proxy.clone().serve(stream, peer, seed));
         }
     }

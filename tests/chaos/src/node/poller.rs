@@ -167,17 +167,12 @@ impl StatusPoller {
     pub async fn views_with_digests(&self) -> Vec<NodeView> {
         let _guard = self.poll_lock.lock().await;
         let mut views = Vec::new();
-        for report in self.poll_all().await {
+        for (report, (_, address)) in self.poll_all().await.into_iter().zip(&self.addresses) {
             let mut view = report.view();
             // Take a new timestamp, because computing the digests of the previous nodes takes time.
             view.at_ns = self.stopwatch.now_ns();
-            let address =
-                self.addresses.iter().find(|(node, _)| *node == view.node).map(|(_, address)| address);
             for replica in view.replicas.iter_mut().flatten() {
-                let digest = match address {
-                    Some(address) => status_client::get_digest(&self.env, address, replica.gid).await.ok(),
-                    None => None,
-                };
+                let digest = status_client::get_digest(&self.env, address, replica.gid).await;
                 if let Some((applied, digest)) = digest {
                     replica.applied = applied;
                     replica.digest = Some(digest);
@@ -190,6 +185,7 @@ impl StatusPoller {
         views
     }
 
+    /// Returns one report for each of `addresses`, in their order.
     async fn poll_all(&self) -> Vec<NodeReport> {
         let requests = self.addresses.iter().map(|(node, address)| async move {
             let at_ns = self.stopwatch.now_ns();
@@ -197,7 +193,7 @@ impl StatusPoller {
                 status_client::get_status(&self.env, address),
                 status_client::list_jobs(&self.env, address)
             );
-            NodeReport { at_ns, node: *node, status: status.ok(), jobs: jobs.unwrap_or_default() }
+            NodeReport { at_ns, node: *node, status, jobs: jobs.unwrap_or_default() }
         });
         join_all(requests).await
     }

@@ -1,4 +1,5 @@
-//! RPCs that query one node for its status, digests and migration jobs.
+//! RPCs that query one node for its status, digests and migration jobs. Each returns `None` if the call
+//! fails or times out, which is normal under faults.
 
 use std::time::Duration;
 
@@ -18,41 +19,30 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the status of all replicas on the node at `address`.
-pub(crate) async fn get_status(env: &Environment, address: &str) -> Result<GetStatusResponse, String> {
-    let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
+pub(crate) async fn get_status(env: &Environment, address: &str) -> Option<GetStatusResponse> {
+    let service = env.network.connect(address, ConnectionClass::Client).ok()?;
     let mut node = ShardKvServiceClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    match timeout(RPC_TIMEOUT, node.get_status(GetStatusRequest { gid: None })).await {
-        Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no response within {RPC_TIMEOUT:?}")),
-    }
+    let call = node.get_status(GetStatusRequest { gid: None });
+    Some(timeout(RPC_TIMEOUT, call).await.ok()?.ok()?.into_inner())
 }
 
 /// Returns the migration jobs in the node's local controller replica, using a stale read. The list is empty
 /// if the node has no such replica.
-pub(crate) async fn list_jobs(env: &Environment, address: &str) -> Result<Vec<JobView>, String> {
-    let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
+pub(crate) async fn list_jobs(env: &Environment, address: &str) -> Option<Vec<JobView>> {
+    let service = env.network.connect(address, ConnectionClass::Client).ok()?;
     let mut node = MigrationServiceClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    match timeout(RPC_TIMEOUT, node.list(ListRequest { stale: true, ..ListRequest::default() })).await {
-        Ok(Ok(response)) => Ok(response.into_inner().jobs.iter().map(status_views::job_view).collect()),
-        Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no response within {RPC_TIMEOUT:?}")),
-    }
+    let call = node.list(ListRequest { stale: true, ..ListRequest::default() });
+    let response = timeout(RPC_TIMEOUT, call).await.ok()?.ok()?.into_inner();
+    Some(response.jobs.iter().map(status_views::job_view).collect())
 }
 
 /// Returns the applied index and the digest of the node's replica of group `gid`.
-pub(crate) async fn get_digest(env: &Environment, address: &str, gid: u64) -> Result<(u64, u64), String> {
-    let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
+pub(crate) async fn get_digest(env: &Environment, address: &str, gid: u64) -> Option<(u64, u64)> {
+    let service = env.network.connect(address, ConnectionClass::Client).ok()?;
     let mut node = ShardKvServiceClient::new(service);
-    match timeout(DIGEST_TIMEOUT, node.get_digest(GetDigestRequest { gid, slice: None })).await {
-        Ok(Ok(response)) => {
-            let response = response.into_inner();
-            let not_found = || format!("{address} has no replica of group {gid}");
-            response.found.then_some((response.applied, response.digest)).ok_or_else(not_found)
-        }
-        Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no response within {DIGEST_TIMEOUT:?}")),
-    }
+    let call = node.get_digest(GetDigestRequest { gid, slice: None });
+    let response = timeout(DIGEST_TIMEOUT, call).await.ok()?.ok()?.into_inner();
+    response.found.then_some((response.applied, response.digest))
 }
 
 /// Returns whether the replica is still opening. Its term, members and indexes are placeholders until then.

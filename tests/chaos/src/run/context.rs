@@ -1,7 +1,7 @@
 //! The state and helpers that all fault injectors share.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -10,6 +10,7 @@ use flotilla_env::Environment;
 use flotilla_env::Rng;
 use flotilla_types::{GroupId, ShardId};
 use flotilla_workload::{Stopwatch, WorkloadContext};
+use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -58,7 +59,7 @@ pub(crate) struct NodeClaim {
 
 impl Drop for NodeClaim {
     fn drop(&mut self) {
-        let mut claimed = self.claimed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut claimed = self.claimed.lock();
         for node in &self.nodes {
             claimed.remove(node);
         }
@@ -68,12 +69,12 @@ impl Drop for NodeClaim {
 impl RunContext {
     /// Adds keys to be read back at the end of the run.
     pub fn add_keys(&self, mut keys: Vec<String>) {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner).append(&mut keys);
+        self.keys.lock().append(&mut keys);
     }
 
     /// Removes and returns the keys added by [`Self::add_keys`].
     pub fn take_keys(&self) -> Vec<String> {
-        std::mem::take(&mut *self.keys.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.keys.lock())
     }
 
     /// Returns the result of the latest status poll.
@@ -100,7 +101,7 @@ impl RunContext {
     /// Claims all `nodes`. Returns `None` if the list is empty, or if any of them is already claimed or is
     /// not running.
     pub fn claim(&self, nodes: &[u64]) -> Option<NodeClaim> {
-        let mut claimed = self.claimed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut claimed = self.claimed.lock();
         if nodes.is_empty() || nodes.iter().any(|node| claimed.contains(node) || !self.is_running(*node)) {
             return None;
         }
@@ -198,19 +199,21 @@ impl RunContext {
 
     /// Waits until [`ClusterStatus::check_health`] passes. Returns `false` if it does not within `limit`.
     pub async fn wait_healthy(&self, limit: Duration) -> bool {
-        let mut statuses = self.statuses.clone();
         let nodes = self.nodes.ids();
+        timeout(limit, self.wait_for_status(|status| status.check_health(&nodes).is_ok())).await.is_ok()
+    }
+
+    /// Waits until `condition` holds for a poll that started after this call.
+    pub async fn wait_for_status(&self, condition: impl FnMut(&ClusterStatus) -> bool) {
+        let mut statuses = self.statuses.clone();
         // Skip one status update: its poll may have started before the caller's last action.
         statuses.mark_unchanged();
-        let fresh = async {
-            for _ in 0..2 {
-                if statuses.changed().await.is_err() {
-                    return;
-                }
+        for _ in 0..2 {
+            if statuses.changed().await.is_err() {
+                return;
             }
-            drop(statuses.wait_for(|status| status.check_health(&nodes).is_ok()).await);
-        };
-        timeout(limit, fresh).await.is_ok()
+        }
+        drop(statuses.wait_for(condition).await);
     }
 
     /// Like [`Self::wait_healthy`], but records a violation on timeout. `after` describes the preceding
@@ -228,7 +231,7 @@ impl RunContext {
         let Ok(entry) = self.nodes.node(node) else { return false };
         let address = entry.addresses.listen.to_string();
         for replica in self.cluster_status().nodes.get(&node).into_iter().flatten() {
-            if status_client::get_digest(&self.env, &address, replica.gid).await.is_err() {
+            if status_client::get_digest(&self.env, &address, replica.gid).await.is_none() {
                 return false;
             }
         }

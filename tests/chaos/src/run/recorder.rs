@@ -6,12 +6,12 @@
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, ensure};
 use flotilla_checker::history::{Event, HistoryLine, OpOutcome, Operation, Violation};
 use flotilla_checker::{expiry, read};
 use flotilla_workload::{HistorySink, Stopwatch};
+use parking_lot::Mutex;
 
 /// Writes the history of a run and reads it back.
 pub(crate) struct HistoryRecorder {
@@ -99,7 +99,7 @@ impl HistoryRecorder {
 
     /// Returns a summary of the operations recorded so far.
     pub fn op_counts(&self) -> OpCounts {
-        self.lock().op_counts.clone()
+        self.inner.lock().op_counts.clone()
     }
 
     /// Reads the operations that match `filter` from the file.
@@ -127,7 +127,7 @@ impl HistoryRecorder {
 
     /// Calls `f` with all lines recorded so far, except those that are only in the file.
     pub fn with_lines<T>(&self, f: impl FnOnce(&[HistoryLine]) -> T) -> T {
-        f(&self.lock().lines)
+        f(&self.inner.lock().lines)
     }
 
     /// Returns the violations recorded so far.
@@ -141,23 +141,19 @@ impl HistoryRecorder {
 
     /// Flushes the file. Fails if this or any earlier write failed.
     pub fn flush(&self) -> Result<()> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.file.flush().context("cannot write the history file")?;
         match &inner.write_error {
             Some(write_error) => Err(anyhow::anyhow!("the history file is incomplete: {write_error}")),
             None => Ok(()),
         }
     }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl HistorySink for HistoryRecorder {
     fn put(&self, line: HistoryLine) {
         let text = serde_json::to_string(&line).map_err(std::io::Error::from);
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let written = text.and_then(|text| writeln!(inner.file, "{text}"));
         if let Err(error) = written {
             inner.write_error = Some(error.to_string());

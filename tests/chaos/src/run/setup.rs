@@ -1,7 +1,7 @@
 //! Derives the parameters of a run from its seed, and bootstraps the cluster.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -14,6 +14,7 @@ use flotilla_workload::{
     AdminOptions, HistorySink, HttpTarget, RedisTarget, Stopwatch, TxnOptions, WorkloadContext,
     WorkloadOptions,
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
