@@ -369,9 +369,6 @@ pub struct RunEnd {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub healed_ns: Option<u64>,
     /// Counters by name: elections, installed snapshots, dropped messages and so on.
-    ///
-    /// A counter named `checked_<check>`, such as `checked_single-owner` or `checked_wgl`, tells how often
-    /// that check ran.
     #[serde(default)]
     pub counts: BTreeMap<String, u64>,
 }

@@ -4,7 +4,7 @@ use flotilla_checker::history::{Fault, HistoryLine, OpOutcome, Operation, Violat
 use flotilla_checker::invariants::dump_consistency::{self, DumpContents};
 use flotilla_checker::invariants::non_vacuity::{self, MinimumActivity};
 use flotilla_checker::invariants::reply_fields;
-use flotilla_checker::{CheckLimits, check_enough_decided, check_history_with_limits, report, txn};
+use flotilla_checker::{CheckLimits, check_enough_decided, check_history_with_limits, txn};
 
 use crate::continuous::followed;
 use crate::migration_workload;
@@ -113,15 +113,6 @@ pub fn check(
     world.count("lengths_checked", replies.lengths);
     world.count("expiry_times_checked", replies.expiry_times);
     violations.extend(replies.violations);
-    let mut other_checks = vec!["non-vacuity", "panic"];
-    if healed_ns.is_some() {
-        // The convergence check has already verified that the shards cover the key space.
-        other_checks.extend(["key-space", "convergence", "liveness"]);
-    }
-    for (name, count) in report::checked_counts(&verdicts, world.polls(), &other_checks) {
-        world.count(&name, count);
-    }
-    world.count("checked_dump-consistency", dumps.len() as u64);
     if let Some(returned) = returned {
         let acknowledged = returned.iter().filter(|op| matches!(op.outcome, OpOutcome::Ok(_))).count();
         world.count("idle_runs", u64::from(acknowledged < IDLE_ACKS_THRESHOLD));

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use flotilla_checker::history::{Event, Fault, HistoryLine, NodeView, Violation};
 use flotilla_checker::invariants::Invariants;
@@ -80,7 +80,6 @@ pub struct World {
     hosts: BTreeMap<HostId, Host>,
     /// The hosts that are not part of the cluster at the moment.
     absent_hosts: Mutex<std::collections::BTreeSet<HostId>>,
-    polls: AtomicU64,
     counts: Mutex<BTreeMap<String, u64>>,
     invariants: Mutex<Invariants>,
     /// The hosts that are lost for good, whose views the invariants ignore.
@@ -149,7 +148,6 @@ impl World {
             number: 0,
             hosts,
             absent_hosts: Mutex::default(),
-            polls: AtomicU64::new(0),
             counts: Mutex::default(),
             invariants: Mutex::default(),
             lost_hosts: Mutex::default(),
@@ -612,7 +610,6 @@ impl World {
         if self.is_lost(view.node) {
             return;
         }
-        self.polls.fetch_add(1, Ordering::Relaxed);
         let found = self.invariants.lock().observe(view);
         found.into_iter().for_each(|violation| self.report_violation(violation));
     }
@@ -649,10 +646,5 @@ impl World {
         let torn = self.hosts.values().map(|host| host.disk.stats().torn_writes).sum();
         counts.insert("torn_changes".to_owned(), torn);
         with_aliases(counts)
-    }
-
-    /// Returns the number of node views checked.
-    pub fn polls(&self) -> u64 {
-        self.polls.load(Ordering::Relaxed)
     }
 }

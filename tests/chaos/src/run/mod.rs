@@ -79,7 +79,7 @@ pub(crate) async fn run(
         ctx.recorder.violation("non-vacuity", "no HTTP request was acknowledged");
     }
     let availability = check_availability(options, ctx, results.healed_ns);
-    ctx.recorder.put(HistoryLine::End(results.end_line(ctx, checked.counts)));
+    ctx.recorder.put(HistoryLine::End(results.end_line(ctx, checked.txn_counts.clone())));
     ctx.recorder.flush()?;
     let WorkloadResults { load_stats, admin_changes, migrations, injected, fault_duration, .. } = results;
     Ok(ChaosReport {
@@ -220,11 +220,8 @@ async fn start_migrations(
 }
 
 impl WorkloadResults {
-    /// Returns the last line of the history, which holds the run's counters.
-    fn end_line(&self, ctx: &RunContext, checked: BTreeMap<String, u64>) -> RunEnd {
-        let mut counts = ctx.recorder.with_lines(verdict::count_events);
-        counts.insert("unknown_outcomes".to_owned(), ctx.recorder.op_counts().unknown);
-        counts.extend(checked);
+    /// Returns the last line of the history, which holds `counts` and the workloads' counters.
+    fn end_line(&self, ctx: &RunContext, mut counts: BTreeMap<String, u64>) -> RunEnd {
         counts.extend([
             ("operations".to_owned(), self.load_stats.ok),
             ("gateway_ops".to_owned(), self.load_stats.counters.get("gateway_ops").copied().unwrap_or(0)),

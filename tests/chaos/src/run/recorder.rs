@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use flotilla_checker::history::{Event, HistoryLine, OpOutcome, Operation, Violation};
-use flotilla_checker::{expiry, read};
+use flotilla_checker::read;
 use flotilla_workload::{HistorySink, Stopwatch};
 use parking_lot::Mutex;
 
@@ -25,8 +25,6 @@ pub(crate) struct HistoryRecorder {
 pub(crate) struct OpCounts {
     /// The number of operations.
     pub total: u64,
-    /// The number of operations whose outcome the client never learned.
-    pub unknown: u64,
     /// The completion time of each acknowledged operation, in nanoseconds.
     pub acks: Vec<u64>,
 }
@@ -34,7 +32,6 @@ pub(crate) struct OpCounts {
 impl OpCounts {
     fn add(&mut self, operation: &Operation) {
         self.total += 1;
-        self.unknown += u64::from(operation.returned_ns.is_none() && !expiry::is_expiry(operation));
         if matches!(operation.outcome, OpOutcome::Ok(_)) {
             self.acks.extend(operation.returned_ns);
         }

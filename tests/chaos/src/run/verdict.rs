@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
-use flotilla_checker::history::{
-    ByteString, Event, Fault, HistoryLine, NodeView, Operation, ReplicaView, Violation,
-};
+use flotilla_checker::history::{ByteString, Event, Fault, HistoryLine, NodeView, Operation, Violation};
 use flotilla_checker::invariants::Invariants;
 use flotilla_checker::invariants::dump_consistency::{self, DumpContents};
 use flotilla_checker::invariants::non_vacuity::{self, MinimumActivity};
@@ -32,8 +30,6 @@ pub(crate) struct CheckSummary {
     /// One line per history checker, one for `dump-consistency` if there were dumps, and one per checker of
     /// transactions and watchers.
     pub verdicts: Vec<String>,
-    /// Counters such as `checked_single-owner` and `operations_decided_wgl`.
-    pub counts: BTreeMap<String, u64>,
     /// The counters of the checkers of transactions and watchers.
     pub txn_counts: BTreeMap<String, u64>,
 }
@@ -46,7 +42,6 @@ pub(crate) fn check_run(
     faults_min: usize,
 ) -> Result<CheckSummary> {
     let (faults, observations) = recorder.with_lines(faults_and_observations);
-    let mut checked = count_checks(&observations);
     let mut violations = check_invariants(observations);
     let op_counts = recorder.op_counts();
     let parts = u32::try_from(op_counts.total.div_ceil(PART_OPS_TARGET)).unwrap_or(u32::MAX);
@@ -70,16 +65,6 @@ pub(crate) fn check_run(
             recorder.violation("non-vacuity", &format!("the counter {counter} is zero"));
         }
     }
-    checked.extend(results.verdicts.iter().map(|verdict| (verdict.checker, verdict.keys as u64)));
-    checked.extend(
-        ["key-space", "availability", "convergence", "non-vacuity", "process-health"].map(|check| (check, 1)),
-    );
-    checked.insert("dump-consistency", dumps.len() as u64);
-    let checked = checked.into_iter().filter(|(_, count)| *count > 0);
-    let mut counts: BTreeMap<_, _> =
-        checked.map(|(check, count)| (format!("checked_{check}"), count)).collect();
-    counts
-        .extend(results.decided.iter().map(|(check, count)| (format!("operations_decided_{check}"), *count)));
     let mut verdicts = results.summary_lines(op_counts.total);
     if !dumps.is_empty() {
         let rows: usize = dumps.iter().map(|dump| dump.rows.len()).sum();
@@ -89,8 +74,7 @@ pub(crate) fn check_run(
         ));
     }
     verdicts.extend(txns.per_checker.iter().map(Verdict::to_string));
-    counts.extend(txns.counts.clone());
-    Ok(CheckSummary { verdicts, counts, txn_counts: txns.counts })
+    Ok(CheckSummary { verdicts, txn_counts: txns.counts })
 }
 
 /// The combined results of the four history checkers.
@@ -202,27 +186,6 @@ fn faults_and_observations(lines: &[HistoryLine]) -> (Vec<Fault>, Vec<(u64, Obse
     (faults, observations)
 }
 
-/// Counts how often each status-based invariant was checked. A digest counts only if there is an earlier one
-/// of the same group at the same applied index to compare it with.
-fn count_checks(observations: &[(u64, Observation)]) -> BTreeMap<&'static str, u64> {
-    let responses = observations.iter().filter_map(|(_, observation)| match observation {
-        Observation::View(view) => view.replicas.as_ref(),
-        Observation::Restarted(_) | Observation::DiskRolledBack(_) => None,
-    });
-    let mut digests = BTreeSet::new();
-    let mut counts = BTreeMap::new();
-    let mut add = |check: &'static str, count: u64| *counts.entry(check).or_insert(0) += count;
-    for replicas in responses {
-        ["single-owner", "config-order", "resource-bounds"].into_iter().for_each(|check| add(check, 1));
-        for replica in replicas {
-            let index = (replica.gid, replica.incarnation, replica.applied);
-            add("replica-consistency", u64::from(replica.digest.is_some() && !digests.insert(index)));
-            add("jobs", replica.jobs.len() as u64);
-        }
-    }
-    counts
-}
-
 fn check_invariants(observations: Vec<(u64, Observation)>) -> Vec<Violation> {
     let mut invariants = Invariants::default();
     let mut found = Vec::new();
@@ -234,55 +197,6 @@ fn check_invariants(observations: Vec<(u64, Observation)>) -> Vec<Violation> {
         }
     }
     found
-}
-
-/// Counts elections, restarts, moves and other events, for the totals across many runs.
-pub(crate) fn count_events(lines: &[HistoryLine]) -> BTreeMap<String, u64> {
-    let mut counter = EventCounter::default();
-    for line in lines {
-        match line {
-            HistoryLine::View(NodeView { replicas, .. }) => {
-                replicas.iter().flatten().for_each(|replica| counter.observe_replica(replica))
-            }
-            HistoryLine::Event(event) if event.name == "elected" => counter.count("elections"),
-            HistoryLine::Event(event) if event.name == "restarted" => counter.count("restarts"),
-            HistoryLine::Fault(fault) if fault.kind.starts_with("partition") => counter.count("partitions"),
-            HistoryLine::Fault(fault) if fault.kind.starts_with("kill") => counter.count("crashes"),
-            HistoryLine::Fault(fault) if fault.kind.starts_with("power") => counter.count("power_cuts"),
-            _ => {}
-        }
-    }
-    counter.counts
-}
-
-#[derive(Default)]
-struct EventCounter {
-    counts: BTreeMap<String, u64>,
-    /// The group whose leader last served each shard.
-    owners: BTreeMap<u32, u64>,
-    /// The latest snapshot index of each member.
-    snapshots: BTreeMap<u64, u64>,
-}
-
-impl EventCounter {
-    fn count(&mut self, name: &str) {
-        *self.counts.entry(name.to_owned()).or_default() += 1;
-    }
-
-    fn observe_replica(&mut self, replica: &ReplicaView) {
-        let previous = self.snapshots.insert(replica.member, replica.snapshot);
-        if previous.is_some_and(|before| before < replica.snapshot) {
-            self.count("snapshots");
-        }
-        if replica.role != "leader" {
-            return;
-        }
-        for shard in replica.shards.iter().filter(|shard| shard.phase == "serving") {
-            if self.owners.insert(shard.shard, replica.gid).is_some_and(|gid| gid != replica.gid) {
-                self.count("moves");
-            }
-        }
-    }
 }
 
 /// Records a violation for each node whose log contains a panic.

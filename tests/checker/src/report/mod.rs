@@ -10,7 +10,6 @@
 //! * The report runs no checks itself. It shows only the violations recorded in the history.
 
 mod annotations;
-mod checked;
 mod counterexample;
 mod escaping;
 mod faults;
@@ -24,8 +23,6 @@ use crate::history::HistoryLine;
 use crate::sorted_history::SortedHistory;
 use escaping::{escape, json};
 use time::ms;
-
-pub use checked::{CHECKED_PREFIX, checked_counts};
 
 const CSS: &str = include_str!("../../assets/report.css");
 const SCRIPT: &str = include_str!("../../assets/report.js");

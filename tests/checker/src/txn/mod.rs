@@ -34,7 +34,6 @@ pub use watch::WatchView;
 
 use crate::history::{ByteString, HistoryLine, Violation};
 use crate::invariants::dump_consistency::DumpContents;
-use crate::report::CHECKED_PREFIX;
 use crate::verdict::Verdict;
 use index::TxnIndex;
 
@@ -98,7 +97,7 @@ pub fn check(lines: &[HistoryLine], dumps: &[DumpContents]) -> TxnVerdicts {
     }
     for Findings { verdict, mut counts } in [lists, accounts, watches] {
         if verdict.keys > 0 {
-            counts.insert(format!("{CHECKED_PREFIX}{}", verdict.checker), verdict.keys as u64);
+            counts.insert(format!("checked_{}", verdict.checker), verdict.keys as u64);
         }
         verdicts.counts.append(&mut counts);
         verdicts.per_checker.push(verdict);

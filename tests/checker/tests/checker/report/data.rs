@@ -1,7 +1,7 @@
 //! The JSON that the report's script draws, for small handwritten histories.
 
 use flotilla_checker::history::*;
-use flotilla_checker::{check_history, report};
+use flotilla_checker::report;
 use serde_json::{Value, json};
 
 fn data(lines: &[HistoryLine]) -> Value {
@@ -111,12 +111,4 @@ fn segment_count_is_bounded() {
     let timeline = &data(&Vec::from_iter((0..=2_000).map(view)))["timeline"];
     assert_eq!(timeline["nodes"][0]["rows"][0]["segments"].as_array().map(Vec::len), Some(1_500));
     assert_eq!(timeline["omitted"], 500);
-}
-
-#[test]
-fn only_executed_checks_are_counted() {
-    let counts = report::checked_counts(&check_history(&[]), 40, &["convergence"]);
-    assert_eq!([counts["checked_single-owner"], counts["checked_convergence"]], [40, 1]);
-    assert_eq!(counts.get("checked_version"), None, "the history has no keys");
-    assert!(!report::checked_counts(&check_history(&[]), 0, &[]).contains_key("checked_single-owner"));
 }
