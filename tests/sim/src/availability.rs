@@ -63,7 +63,6 @@ pub async fn wait_until_healthy(world: &World, limit: Duration) -> Result<(), St
 /// # Errors
 /// Fails if a write times out between two diagnoses that both say healthy.
 pub async fn check_healthy_implies_writable(world: &World, client: &Client) -> Result<(), String> {
-    world.count("checked_health", 1);
     let client = client.with_timeout(FAILOVER_TIMEOUT);
     let write = async |shard| {
         let written = client.put(key_in_shard("health-", shard, world.shards()), "value").await;

@@ -69,7 +69,6 @@ fn check_disk_usage(world: &World) {
     let log_bytes = bytes(FileKind::Log);
     world.count("bytes_at_rest", files);
     world.count("log_bytes_at_rest", log_bytes);
-    world.count("checked_resource-bounds", 1);
     if let Some(message) = disk_usage_violation(world.plan.nodes, data_bytes, log_bytes, files - log_bytes) {
         world.record_violation("resource-bounds", message);
     }
@@ -136,7 +135,6 @@ pub async fn check_leaks(world: &World) {
     leaks::check(&resource_counts, &LEAK_BOUNDS)
         .into_iter()
         .for_each(|violation| world.report_violation(violation));
-    world.count("checked_process-health", 1);
 }
 
 /// Checks that no shard was unavailable for too long unless the history has a fault or a transition to
@@ -159,7 +157,6 @@ pub fn check_availability(world: &World, lines: &[HistoryLine]) {
     gaps.iter()
         .filter_map(|gap| gap.violation(bound_ns))
         .for_each(|violation| world.report_violation(violation));
-    world.count("checked_availability", 1);
     world.count("gaps_above_second", gaps.len() as u64);
 }
 
