@@ -40,13 +40,16 @@ fn run(monitor: &Weak<ProgressMonitor>, metrics: &StoreMetrics, dirs: &[PathBuf]
         drop(std::fs::remove_file(path));
         file
     };
-    let files: Vec<_> = dirs.iter().filter_map(open).collect();
+    let mut files: Vec<_> = dirs.iter().map(open).collect();
     for number in 0..u64::MAX {
         std::thread::sleep(INTERVAL);
         let Some(monitor) = monitor.upgrade() else { return };
         let started = Instant::now();
         *monitor.probe.lock() = Some((number, started));
-        for (index, file) in files.iter().enumerate() {
+        for (index, slot) in files.iter_mut().enumerate() {
+            // A disk that was full at the start may have room by now.
+            *slot = slot.take().or_else(|| open(&dirs[index]));
+            let Some(file) = slot else { continue };
             drop(file.write_all_at(&number.to_le_bytes(), 0).and_then(|()| file.sync()));
             if index == 0 {
                 metrics.recent_writes.record_probe(started.elapsed());
