@@ -15,9 +15,10 @@ use flotilla_cloud_migration::JobState;
 use flotilla_types::limits::GROUPS_MAX;
 
 use crate::api::command::NewGroup;
-use crate::api::{ChangeCause, FAULT_TOLERANT_REPLICAS_MIN, GroupRecord, GroupState, NodeRecord, Registry};
+use crate::api::{ChangeCause, FAULT_TOLERANT_REPLICAS_MIN, GroupRecord, NodeRecord, Registry};
 use crate::apply::check_not_paused;
 use crate::redundancy::attainable_replicas;
+use crate::registry::present_groups;
 use crate::state_machine::ShardCtrler;
 
 /// What the controller's leader has observed about a node.
@@ -132,7 +133,7 @@ pub fn pending_work(
     let registry = state.registry();
     pending_operation(state)
         .or_else(|| {
-            present(registry).find_map(|it| pending_repair(registry, it, &availability, &has_stopped))
+            present_groups(registry).find_map(|it| pending_repair(registry, it, &availability, &has_stopped))
         })
         .or_else(|| pending_moves(state))
 }
@@ -178,11 +179,6 @@ fn pending_moves(state: &ShardCtrler) -> Option<String> {
     is_moving.then(|| format!("the shard moves of config {config} have not finished"))
 }
 
-/// Returns the controller and the groups that are not torn down.
-fn present(registry: &Registry) -> impl Iterator<Item = &GroupRecord> {
-    registry.groups.iter().filter(|group| group.state() != GroupState::TornDown)
-}
-
 /// Chooses the gids and nodes of `count` new groups.
 ///
 /// Each replica goes to the zone with the fewest of its group's replicas, and there to the node with the
@@ -212,7 +208,7 @@ pub fn place(
         ));
     }
     let mut loads: BTreeMap<u64, usize> = BTreeMap::new();
-    for replica in present(registry).flat_map(|group| &group.replicas) {
+    for replica in present_groups(registry).flat_map(|group| &group.replicas) {
         *loads.entry(replica.node).or_default() += 1;
     }
     let groups = registry.unused_gids().take(count).enumerate().map(|(index, gid)| {

@@ -17,7 +17,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::api::{GroupRecord, GroupState, Registry};
+use crate::api::{GroupRecord, Registry};
+use crate::registry::{is_drained, present_groups};
 
 /// The current leader of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -108,10 +109,10 @@ impl<F: Fn(&GroupRecord, u64) -> bool> LeaderBalancer<'_, F> {
         let evictions = candidates
             .iter()
             .map(|(transfer, _)| *transfer)
-            .filter(|it| self.is_drained(it.from) || (is_slow(it.gid, it.from) && is_allowed(it)));
+            .filter(|it| is_drained(self.registry, it.from) || (is_slow(it.gid, it.from) && is_allowed(it)));
         // The controller goes last, because its new leader waits again before it moves any other.
         let eviction = evictions.min_by_key(|it| {
-            (!self.is_drained(it.from), avoidance(it), it.gid == 0, loads.get(it.to), it.gid, it.to)
+            (!is_drained(self.registry, it.from), avoidance(it), it.gid == 0, loads.get(it.to), it.gid, it.to)
         });
         if let Some(eviction) = eviction {
             return Some(vec![eviction]);
@@ -126,21 +127,17 @@ impl<F: Fn(&GroupRecord, u64) -> bool> LeaderBalancer<'_, F> {
 
     /// Returns every possible transfer.
     fn candidates(&self) -> impl Iterator<Item = Candidate> {
-        let groups = self.registry.groups.iter().filter(|group| group.state() != GroupState::TornDown);
+        let groups = present_groups(self.registry);
         groups.filter_map(|group| Some((group, *self.leaders.get(&group.gid)?))).flat_map(
             move |(group, leader)| {
                 let nodes = group.replicas.iter().map(|replica| replica.node);
                 let eligible = nodes.filter(move |node| {
-                    *node != leader.node && !self.is_drained(*node) && (self.can_lead)(group, *node)
+                    *node != leader.node && !is_drained(self.registry, *node) && (self.can_lead)(group, *node)
                 });
                 let load = leader.load.unwrap_or_default();
                 eligible.map(move |to| (LeaderTransfer { gid: group.gid, from: leader.node, to }, load))
             },
         )
-    }
-
-    fn is_drained(&self, node: u64) -> bool {
-        self.registry.node(node).is_some_and(|record| record.drained)
     }
 }
 

@@ -72,6 +72,7 @@ mod query;
 mod rebalance;
 pub mod redundancy;
 mod refusal;
+mod registry;
 mod rows;
 mod state_machine;
 mod write_batch;

@@ -13,9 +13,10 @@
 
 use std::collections::BTreeMap;
 
+use crate::api::Registry;
 use crate::api::command::ChangeReplicas;
-use crate::api::{GroupState, Registry};
 use crate::load_balance::Space;
+use crate::registry::{members_before_change, present_groups};
 
 /// The fill up to which replicas are balanced by number. Above it, they are balanced by fill.
 const BALANCED_PERCENT: u64 = 50;
@@ -148,10 +149,8 @@ impl<'a> NodeLoads<'a> {
         };
         let nodes = disks.iter().map(without_replicas).collect();
         let mut loads = Self { disks, nodes, group_bytes: BTreeMap::new() };
-        for group in registry.groups.iter().filter(|group| group.state() != GroupState::TornDown) {
-            let first_new = group.change.as_ref().map_or(u64::MAX, |change| change.first_new_member);
-            let complete =
-                group.replicas.iter().chain(group.removing_replicas()).filter(|it| it.member < first_new);
+        for group in present_groups(registry) {
+            let complete = members_before_change(group);
             let mut sizes: Vec<u64> =
                 complete.filter_map(|replica| loads.replica_bytes(group.gid, replica.node)).collect();
             sizes.sort_unstable();

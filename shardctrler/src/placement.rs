@@ -27,6 +27,7 @@ use crate::api::{ChangeCause, GroupRecord, GroupState, NodeRecord, Registry, Rep
 pub use crate::node_load::DiskUsage;
 use crate::node_load::{NodeLoad, NodeLoads};
 use crate::redundancy::wanted_replicas;
+use crate::registry::{has_quorum, is_drained, present_groups};
 
 /// The health of a node or a replica, ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -64,11 +65,8 @@ pub fn exclude_targets(
     is_excluded: impl Fn(u64) -> bool,
 ) {
     for node in registry.nodes.iter().map(|record| record.node).filter(|node| is_excluded(*node)) {
-        let is_absent =
-            |group: &&GroupRecord| group.state() != GroupState::TornDown && !uses_node(group, node);
-        stopped.extend(
-            registry.groups.iter().filter(is_absent).map(|group| ((group.gid, node), Health::Suspect)),
-        );
+        let absent = present_groups(registry).filter(|group| !uses_node(group, node));
+        stopped.extend(absent.map(|group| ((group.gid, node), Health::Suspect)));
     }
 }
 
@@ -186,7 +184,7 @@ pub fn balance(
 ) -> Option<ChangeReplicas> {
     let view = PlacementView { registry, observed };
     let loads = NodeLoads::new(registry, &observed.disks);
-    let is_healthy = |node: u64| view.health(node) == Health::Alive && !view.is_drained(node);
+    let is_healthy = |node: u64| view.health(node) == Health::Alive && !is_drained(registry, node);
     if !view.groups().flat_map(|group| &group.replicas).all(|replica| is_healthy(replica.node)) {
         return None;
     }
@@ -255,16 +253,12 @@ impl<'a> MovableReplica<'a> {
 /// Returns whether a quorum of the members from before the group's change is alive and still has its disks.
 /// The replica change cannot complete without that quorum.
 pub fn can_complete(registry: &Registry, group: &GroupRecord, is_alive: impl Fn(u64) -> bool) -> bool {
-    let first_new = group.change.as_ref().map_or(0, |change| change.first_new_member);
-    let old =
-        group.replicas.iter().chain(group.removing_replicas()).filter(|replica| replica.member < first_new);
-    let is_present = |replica: &&Replica| is_alive(replica.node) && has_disk(registry, replica);
-    let (present, missing): (Vec<&Replica>, Vec<&Replica>) = old.partition(is_present);
-    present.len() > missing.len()
+    group.change.is_some()
+        && has_quorum(group, |replica| is_alive(replica.node) && has_disk(registry, replica))
 }
 
 /// Returns whether `node` has a replica of `group`, including one that is being removed.
-pub(crate) fn uses_node(group: &GroupRecord, node: u64) -> bool {
+fn uses_node(group: &GroupRecord, node: u64) -> bool {
     group.replicas.iter().chain(group.removing_replicas()).any(|replica| replica.node == node)
 }
 
@@ -293,8 +287,7 @@ struct PlacementView<'a> {
 
 impl PlacementView<'_> {
     fn groups(&self) -> impl Iterator<Item = &GroupRecord> {
-        let is_present = |group: &&GroupRecord| group.state() != GroupState::TornDown && group.initialised;
-        self.registry.groups.iter().filter(is_present)
+        present_groups(self.registry).filter(|group| group.initialised)
     }
 
     fn health(&self, node: u64) -> Health {
@@ -309,10 +302,6 @@ impl PlacementView<'_> {
 
     fn lost_replicas<'g>(&self, group: &'g GroupRecord) -> impl Iterator<Item = &'g Replica> {
         group.replicas.iter().filter(move |replica| self.replica_health(group, replica.node) == Health::Lost)
-    }
-
-    fn is_drained(&self, node: u64) -> bool {
-        self.registry.node(node).is_some_and(|record| record.drained)
     }
 
     /// Returns a blocker if at most half of the nodes are reachable, in which case the health data cannot be
@@ -334,7 +323,7 @@ impl PlacementView<'_> {
     fn removal_cause(&self, group: &GroupRecord, node: u64) -> Option<ChangeCause> {
         match self.replica_health(group, node) {
             Health::Lost => Some(ChangeCause::Lost),
-            _ if self.is_drained(node) => Some(ChangeCause::Drain),
+            _ if is_drained(self.registry, node) => Some(ChangeCause::Drain),
             _ => None,
         }
     }
@@ -572,7 +561,7 @@ impl PlacementView<'_> {
             let in_zone = self.registry.count_in_zone_of(node, &nodes).max(1);
             // The controller keeps its oldest replicas, because nodes are configured with their addresses.
             let load = (group.gid != 0).then(|| loads.of(node).source_rank());
-            (self.replica_health(group, node), self.is_drained(node), in_zone, load, replica.member)
+            (self.replica_health(group, node), is_drained(self.registry, node), in_zone, load, replica.member)
         })?;
         // A suspect replica may hold data that an operator needs, and removing another one risks the quorum.
         let is_suspect = self.replica_health(group, outgoing.node) == Health::Suspect;

@@ -16,7 +16,6 @@ pub(crate) fn execute(
 ) -> Result<QueryResult, EngineError> {
     Ok(match query {
         Query::Config(num) => QueryResult::Config(config(state, rows, num)?),
-        Query::Registry => QueryResult::Registry(Arc::clone(&state.registry)),
         Query::Status => QueryResult::Status(status(state)),
         Query::Digest => QueryResult::Digest(digest(rows)?),
         Query::Migrations => QueryResult::Migrations(Arc::clone(&state.migrations)),

@@ -7,6 +7,7 @@
 use flotilla_types::GroupId;
 
 use crate::api::{FAULT_TOLERANT_REPLICAS_MIN, GroupRecord, GroupState, Registry};
+use crate::registry::{is_drained, present_groups};
 
 /// Returns the number of replicas that the scheduler should give `group` now.
 pub(crate) fn wanted_replicas(registry: &Registry, group: &GroupRecord) -> usize {
@@ -20,7 +21,7 @@ pub(crate) fn wanted_replicas(registry: &Registry, group: &GroupRecord) -> usize
 
 /// Returns whether `node` is drained and has no replica left, so that it may stay stopped.
 pub fn is_fully_drained(registry: &Registry, node: u64) -> bool {
-    registry.node(node).is_some_and(|record| record.drained) && registry.groups_on_node(node).is_empty()
+    is_drained(registry, node) && registry.groups_on_node(node).is_empty()
 }
 
 /// Returns the cluster setting `replicas`, or the number of nodes that are not drained if that is less.
@@ -101,8 +102,8 @@ pub(crate) fn setting_loss(registry: &Registry, replicas: usize) -> Option<Strin
 /// Returns the message of a refusal if draining `node`, in addition to the nodes that are already drained,
 /// would lower the fault tolerance of a group. Only a node that `can_host` replicas takes any.
 pub fn drain_loss(registry: &Registry, node: u64, can_host: impl Fn(u64) -> bool) -> Option<String> {
-    let is_drained = |other: u64| registry.node(other).is_some_and(|record| record.drained);
-    registry.groups.iter().filter(|group| group.state() != GroupState::TornDown).find_map(|group| {
+    let is_drained = |other: u64| is_drained(registry, other);
+    present_groups(registry).find_map(|group| {
         let before = nodes_after_drains(registry, group, is_drained, &can_host);
         let after =
             nodes_after_drains(registry, group, |other| other == node || is_drained(other), &can_host);

@@ -18,6 +18,7 @@ use crate::api::{
 };
 use crate::options::Options;
 use crate::rebalance::rebalance;
+use crate::registry::present_groups;
 use crate::rows::{CachedResponse, Counters, LockRecord, PinRecord, RowKey, tag};
 use crate::{apply, query};
 
@@ -156,8 +157,7 @@ impl ShardCtrler {
 
     /// Returns the shard groups that are `Live` or `Leaving`.
     pub(crate) fn active_groups(&self) -> impl Iterator<Item = &GroupRecord> {
-        let shard_groups = self.registry.groups.iter().filter(|group| group.gid != 0);
-        shard_groups.filter(|group| group.state() != GroupState::TornDown)
+        present_groups(&self.registry).filter(|group| group.gid != 0)
     }
 
     /// Returns the `Live` shard groups, which are those that can be assigned shards.
@@ -168,7 +168,7 @@ impl ShardCtrler {
 
 impl PerformanceHints<Command, Query> for ShardCtrler {
     fn is_point_read(&self, query: &Query) -> bool {
-        matches!(query, Query::Config(_) | Query::Registry | Query::Status | Query::Migrations)
+        matches!(query, Query::Config(_) | Query::Status | Query::Migrations)
     }
 }
 

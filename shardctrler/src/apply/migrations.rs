@@ -12,7 +12,7 @@ use flotilla_cloud_migration::{
     ApplyResult, Backups, ClusterInfo, Command, CommandError, DumpFile, Job, JobStore, Refusal as JobRefusal,
     RefusalKind, RestoreOutcome, RestoreRecord, UploadedPart,
 };
-use flotilla_types::{EngineError, ShardConfig};
+use flotilla_types::EngineError;
 
 use crate::api::access::UserState;
 use crate::api::{AccessRules, Code};
@@ -203,10 +203,8 @@ impl JobStore for CtrlerWriteBatch<'_, '_, '_> {
     }
 
     fn new_config(&mut self) -> u64 {
-        let latest = ShardConfig { num: self.latest_config.num + 1, ..(*self.latest_config).clone() };
-        let num = latest.num;
-        self.put_config(latest);
-        num
+        self.put_config(self.next_config(self.latest_config.shards.clone()));
+        self.counters.config
     }
 
     fn cluster_version(&self) -> u32 {

@@ -93,32 +93,30 @@ fn cached_response(
     cached.and_then(|cached| cached.response).ok_or_else(missing).map(Some)
 }
 
+/// Returns the command's kind, unless the cluster accepts no command of that kind now.
+fn admit<'c>(state: &ShardCtrler, command: &'c Command) -> Result<&'c Kind, Refusal> {
+    let unknown = || Refusal::invalid("kind: unknown command; upgrade the controller's nodes, then retry");
+    let kind = command.kind.as_ref().ok_or_else(unknown)?;
+    // A recovery needs no bootstrap, because it can rebuild a controller of which no replica is left.
+    if !state.is_bootstrapped() && !matches!(kind, Kind::Bootstrap(_) | Kind::Recover(_)) {
+        return Err(Refusal::refused("the cluster is not bootstrapped yet: bootstrap it, then retry"));
+    }
+    // The standby would miss the change. After the cutover, access to the old data can be revoked again.
+    if matches!(kind, Kind::Access(_)) && state.backups.cutover_state().is_active() {
+        migrations::check_not_fenced(state)?;
+    }
+    Ok(kind)
+}
+
 fn dispatch(
     batch: &mut CtrlerWriteBatch<'_, '_, '_>,
     command: &Command,
 ) -> Result<CommandResult, EngineError> {
-    match &command.kind {
-        Some(Kind::Migration(request)) if batch.is_bootstrapped() => {
-            migrations::apply(batch, request, command.now_ms)
-        }
-        Some(Kind::CancelMove(request)) if batch.is_bootstrapped() => moves::cancel(batch, request),
-        // This needs no bootstrap, because it can rebuild a controller of which no replica is left.
-        Some(Kind::Recover(request)) => recovery::apply(batch, request, command.now_ms),
-        _ => Ok(dispatch_infallible(batch, command)),
-    }
-}
-
-fn dispatch_infallible(batch: &mut CtrlerWriteBatch<'_, '_, '_>, command: &Command) -> CommandResult {
-    let unknown = || Refusal::invalid("kind: unknown command; upgrade the controller's nodes, then retry");
-    let kind = command.kind.as_ref().ok_or_else(unknown)?;
-    if !batch.is_bootstrapped() && !matches!(kind, Kind::Bootstrap(_)) {
-        return Err(Refusal::refused("the cluster is not bootstrapped yet: bootstrap it, then retry"));
-    }
-    // The standby would miss the change. After the cutover, access to the old data can be revoked again.
-    if matches!(kind, Kind::Access(_)) && batch.backups.cutover_state().is_active() {
-        migrations::check_not_fenced(batch)?;
-    }
-    match kind {
+    let kind = match admit(batch, command) {
+        Ok(kind) => kind,
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+    Ok(match kind {
         Kind::Bootstrap(bootstrap) => bootstrap::bootstrap(batch, bootstrap),
         Kind::Register(register) => nodes::register(batch, register),
         Kind::RemoveNode(request) => nodes::remove_node(batch, request.node),
@@ -137,8 +135,8 @@ fn dispatch_infallible(batch: &mut CtrlerWriteBatch<'_, '_, '_>, command: &Comma
         Kind::Configure(request) => settings::configure(batch, request),
         Kind::Finalize(request) => cluster_version::finalize(batch, request.cluster_version),
         Kind::Access(request) => access::change(batch, request, command.now_ms),
-        Kind::CancelMove(_) => Err(Refusal::invalid("kind: internal error: misrouted CancelMove command")),
-        Kind::Recover(_) => Err(Refusal::invalid("kind: internal error: misrouted Recover command")),
-        Kind::Migration(_) => Err(Refusal::invalid("kind: internal error: misrouted Migration command")),
-    }
+        Kind::CancelMove(request) => moves::cancel(batch, request)?,
+        Kind::Recover(request) => recovery::apply(batch, request, command.now_ms)?,
+        Kind::Migration(request) => migrations::apply(batch, request, command.now_ms)?,
+    })
 }

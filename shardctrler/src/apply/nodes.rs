@@ -5,13 +5,12 @@ use flotilla_types::limits::NODES_MAX;
 
 use crate::address;
 use crate::api::command::Register;
-use crate::api::{
-    ChangeCause, Code, GroupRecord, GroupState, NodeRecord, Registry, RemovedDisk, Replica, ReplicaChange,
-};
+use crate::api::{ChangeCause, Code, GroupRecord, NodeRecord, Registry, RemovedDisk, Replica, ReplicaChange};
 use crate::apply::bootstrap::parse_cluster_id;
 use crate::decommission::{REMOVED_DISKS_MAX, decommission_reason};
-use crate::placement::{has_disk, uses_node};
+use crate::placement::has_disk;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
+use crate::registry::{has_quorum, present_groups};
 use crate::state_machine::ShardCtrler;
 use crate::write_batch::CtrlerWriteBatch;
 
@@ -55,9 +54,7 @@ pub(crate) fn register(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Regis
         let mut replicas = group.replicas.iter();
         replicas.any(|replica| replica.node == request.node && replica.disk != request.disk)
     };
-    let groups = batch.registry.groups.iter();
-    let active = groups.filter(|group| group.state() != GroupState::TornDown);
-    for group in active.filter(is_on_other_disk).cloned().collect::<Vec<_>>() {
+    for group in present_groups(&batch.registry).filter(is_on_other_disk).cloned().collect::<Vec<_>>() {
         replace_member(batch, group, request.node, request.disk);
     }
     Ok(CommandOutput::default())
@@ -70,8 +67,7 @@ pub(crate) fn remove_node(batch: &mut CtrlerWriteBatch<'_, '_, '_>, node: u64) -
         let unknown = Refusal::not_found(format!("node: {node} never registered; see flotilla ctl nodes"));
         return if was_removed { Ok(CommandOutput::default()) } else { Err(unknown) };
     }
-    let is_hosted = |group: &&GroupRecord| group.state() != GroupState::TornDown && uses_node(group, node);
-    if let Some(GroupRecord { gid, .. }) = batch.registry.groups.iter().find(is_hosted) {
+    if let Some(gid) = batch.registry.groups_on_node(node).first() {
         let note = if *gid == 0 { " (the controller)" } else { "" };
         return Err(Refusal::refused(format!(
             "node: group {gid}{note} still has a replica on node {node}; move the node's replicas first, \
@@ -125,14 +121,6 @@ fn check_quorums_remain(state: &ShardCtrler, request: &Register) -> Result<(), R
          is lost for good, see flotilla recover"
     );
     Err(Refusal::new(Code::Paused, message))
-}
-
-/// Returns whether more than half of the members from before the group's replica change are present.
-fn has_quorum(group: &GroupRecord, is_present: impl Fn(&Replica) -> bool) -> bool {
-    let first_new = group.change.as_ref().map_or(u64::MAX, |change| change.first_new_member);
-    let all = group.replicas.iter().chain(group.removing_replicas());
-    let voters = all.filter(|replica| replica.member < first_new);
-    2 * voters.clone().filter(|replica| is_present(replica)).count() > voters.count()
 }
 
 fn replace_member(batch: &mut CtrlerWriteBatch<'_, '_, '_>, mut group: GroupRecord, node: u64, disk: u64) {

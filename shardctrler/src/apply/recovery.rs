@@ -25,6 +25,7 @@ use crate::api::{
 };
 use crate::apply::{access, migrations, nodes};
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
+use crate::registry::present_groups;
 use crate::state_machine::ShardCtrler;
 use crate::write_batch::CtrlerWriteBatch;
 
@@ -116,11 +117,10 @@ fn check_begin<'r>(state: &ShardCtrler, request: &'r Begin) -> Result<Option<&'r
 
 /// Checks that the plan covers every group that loses a replica, and leaves each with one.
 fn check_groups(registry: &Registry, recovery: &Recovery, is_offline: bool) -> Result<(), Refusal> {
-    let active = || registry.groups.iter().filter(|group| group.state() != GroupState::TornDown);
     let is_lost = |replica: &Replica| recovery.lost_nodes.contains(&replica.node);
     let mut planned_count = 0;
     let mut shard_groups_left = 0;
-    for group in active() {
+    for group in present_groups(registry) {
         let replicas = || group.replicas.iter().chain(group.removing_replicas());
         let planned = recovery.group(group.gid, group.incarnation);
         let is_controller = group.gid == 0;
@@ -143,7 +143,7 @@ fn check_groups(registry: &Registry, recovery: &Recovery, is_offline: bool) -> R
         shard_groups_left += usize::from(!is_controller && !is_abandoned);
     }
     ensure(planned_count == recovery.groups.len(), || "the plan names an unknown group; plan again".into())?;
-    ensure(shard_groups_left > 0 || active().all(|group| group.gid == 0), || {
+    ensure(shard_groups_left > 0 || present_groups(registry).all(|group| group.gid == 0), || {
         "the plan leaves no shard group; restore a backup into a new cluster instead".to_owned()
     })
 }
@@ -194,9 +194,7 @@ fn begin(
         }
     }
     for node in &planned.lost_nodes {
-        if batch.registry.node(*node).is_some() {
-            nodes::forget_node(batch, *node);
-        }
+        nodes::forget_node(batch, *node);
     }
     if let Some(unfinished) = batch.registry.active_recovery().cloned() {
         batch.put_recovery(Recovery { phase: RecoveryPhase::Replaced.into(), ..unfinished });

@@ -33,6 +33,7 @@ use crate::api::{ChangeCause, Code, GroupRecord, GroupState, NodeRecord, Replica
 use crate::apply::groups::check_can_host_replica;
 use crate::redundancy;
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
+use crate::registry::present_groups;
 use crate::state_machine::ShardCtrler;
 use crate::write_batch::CtrlerWriteBatch;
 
@@ -336,8 +337,7 @@ fn check_fault_tolerance(
 
 /// Refuses to drain a node if no other node could take one of its replicas.
 fn check_drainable(state: &ShardCtrler, node: u64) -> Result<(), Refusal> {
-    let hosts = |group: &&GroupRecord| group.state() != GroupState::TornDown && group.has_replica_on(node);
-    for group in state.registry.groups.iter().filter(hosts) {
+    for group in present_groups(&state.registry).filter(|group| group.has_replica_on(node)) {
         if state.registry.candidate_nodes(group).next().is_none() {
             let gid = group.gid;
             let note = if gid == 0 { " (the controller)" } else { "" };

@@ -5,15 +5,11 @@ use std::collections::BTreeMap;
 use crate::migration::{DumpFile, Job, UploadedPart};
 use flotilla_types::{ConfigNum, ShardConfig};
 
-use super::Registry;
-
 /// A read of the controller's state machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Query {
     /// Reads the config with this number, or the latest config if `None`.
     Config(Option<ConfigNum>),
-    /// Reads the registry.
-    Registry,
     /// Reads the counters for `GetStatus`.
     Status,
     /// Computes a digest of all rows.
@@ -32,8 +28,6 @@ pub enum Query {
 pub enum QueryResult {
     /// The config, or the reason why it is unavailable.
     Config(ConfigLookup),
-    /// The current registry.
-    Registry(std::sync::Arc<Registry>),
     /// The controller's counters.
     Status(ControllerStatus),
     /// The digest. Replicas at the same applied index have the same digest.
