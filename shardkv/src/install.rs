@@ -93,7 +93,8 @@ impl ShardKv {
         };
         start_serving(&mut state, *last);
         self.store_shard(rows, shard, state);
-        self.add_pending_source_gc(rows, config, shard, from);
+        rows.put(RowKey::PendingSourceGc { config, shard }.encode(), from.get().to_be_bytes().to_vec());
+        Arc::make_mut(&mut self.pending_source_gcs).insert((config, shard), from);
         self.resume_reconfiguration(rows, shard, config);
         Ok(Reply::ok())
     }
@@ -118,17 +119,6 @@ impl ShardKv {
         let requested = cursor.unwrap_or(&start);
         let is_match = current == requested || mutants::is_injected(Mutant::InstallTwice);
         (state.acquired_config == config.get() && is_match).then(|| pulling.clone())
-    }
-
-    fn add_pending_source_gc(
-        &mut self,
-        rows: &mut IndexedWriteBatch<'_>,
-        config: ConfigNum,
-        shard: ShardId,
-        from: GroupId,
-    ) {
-        rows.put(RowKey::PendingSourceGc { config, shard }.encode(), from.get().to_be_bytes().to_vec());
-        Arc::make_mut(&mut self.pending_source_gcs).insert((config, shard), from);
     }
 }
 

@@ -95,9 +95,8 @@ impl ShardKv {
         &mut self,
         rows: &mut IndexedWriteBatch<'_>,
         shard: ShardId,
-        processed: ConfigNum,
+        mut processed: ConfigNum,
     ) {
-        let mut processed = processed;
         loop {
             if let Some(rollback) = self.rollback_config(shard) {
                 let mut state = self.state(shard).clone();

@@ -20,15 +20,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flotilla_types::engine::prefix_end;
 use flotilla_types::{
-    ConfigNum, EngineError, GroupId, IndexedWriteBatch, Reader, ShardConfig, ShardId, StateMachine, Wire,
+    ConfigNum, EngineError, GroupId, IndexedWriteBatch, ShardConfig, ShardId, StateMachine, Wire,
 };
 
 use crate::api::command::Kind;
 use crate::api::freeze::Thaw;
 use crate::api::recovery::{CopyReport, RecoveryStep, Reset, ShardCopy, StepKind};
 use crate::api::{Code, Reply};
+use crate::restore::delete_restore_progress;
 use crate::rows::RowKey;
 use crate::state::{GroupRow, Phase, Serving, ShardState};
 use crate::state_machine::ShardKv;
@@ -199,7 +199,7 @@ impl ShardKv {
         for freeze in self.freezes.keys().copied().collect::<Vec<_>>() {
             self.thaw(rows, Thaw { freeze, now_ms: 0 })?;
         }
-        delete_refill_progress(rows)
+        delete_restore_progress(rows)
     }
 
     fn finish_refill(&mut self, rows: &mut IndexedWriteBatch<'_>) -> Result<(), EngineError> {
@@ -210,7 +210,7 @@ impl ShardKv {
             self.store_shard(rows, shard, state);
         }
         self.store_group(rows, GroupRow { refilling: false, ..self.group });
-        delete_refill_progress(rows)
+        delete_restore_progress(rows)
     }
 }
 
@@ -242,12 +242,4 @@ fn keep_copy(state: &mut ShardState, shard: ShardId, config: ConfigNum, reset: &
         state.time_ms = state.time_ms.max(state.to_replicated_ms(now_ms));
         state.floor_ms = state.floor_ms.max(state.unix_time_ms());
     }
-}
-
-// Uses point deletes, because a later refill in the same apply batch would still see a deleted range.
-fn delete_refill_progress(rows: &mut IndexedWriteBatch<'_>) -> Result<(), EngineError> {
-    let end = prefix_end(&RowKey::RESTORE_PROGRESS);
-    let progress: Result<Vec<_>, _> = rows.scan(&RowKey::RESTORE_PROGRESS, &end).collect();
-    progress?.into_iter().for_each(|(key, _)| rows.delete(key));
-    Ok(())
 }

@@ -21,6 +21,7 @@
 //! of another.
 
 use flotilla_types::clock::raised_counter;
+use flotilla_types::engine::prefix_end;
 use flotilla_types::{ConfigNum, EngineError, IndexedWriteBatch, Reader, ShardId, shard_of_key};
 
 #[cfg(doc)]
@@ -267,7 +268,7 @@ impl ShardKv {
             return Reply::refused(Code::OutDated, "this restore is not open in this group");
         }
         let start = RowKey::RESTORE_PROGRESS;
-        let end = flotilla_types::engine::prefix_end(&RowKey::RESTORE_PROGRESS);
+        let end = prefix_end(&RowKey::RESTORE_PROGRESS);
         // Later commands of this apply batch may still see the rows of a deleted range. That is safe here: a
         // group publishes at most one restore, so the progress rows are never read again.
         rows.discard_and_delete_range(start.to_vec(), end);
@@ -287,9 +288,7 @@ impl ShardKv {
         self.resume_after_fence(rows, publish.grace_from_ms);
         Reply::ok()
     }
-}
 
-impl ShardKv {
     /// Resets every shard to empty under a new prefix, which turns the restored rows into garbage. No client
     /// has seen them, so the write counters restart at 0.
     pub(crate) fn abandon_restore(
@@ -318,11 +317,7 @@ impl ShardKv {
         fresh_config: ConfigNum,
     ) -> Result<(), EngineError> {
         self.discard_staged_batches(rows);
-        // Use point deletes, because another restore may open in the same apply batch and would still see the
-        // rows of a deleted range. There are only a few rows per file.
-        let end = flotilla_types::engine::prefix_end(&RowKey::RESTORE_PROGRESS);
-        let progress_rows: Result<Vec<_>, _> = rows.scan(&RowKey::RESTORE_PROGRESS, &end).collect();
-        progress_rows?.into_iter().for_each(|(key, _)| rows.delete(key));
+        delete_restore_progress(rows)?;
         let states: Vec<_> = self.shards.iter().map(|(shard, state)| (shard, state.clone())).collect();
         let mut gc_epoch = self.group.gc_epoch;
         for (shard, mut state) in states.into_iter().filter(|(_, state)| state.is_serving()) {
@@ -333,6 +328,15 @@ impl ShardKv {
         self.store_group(rows, GroupRow { gc_epoch, ..self.group });
         Ok(())
     }
+}
+
+/// Deletes the progress of all files. It uses point deletes, because a restore or a refill that begins in the
+/// same apply batch would still see the rows of a deleted range. There are only a few rows per file.
+pub(crate) fn delete_restore_progress(rows: &mut IndexedWriteBatch<'_>) -> Result<(), EngineError> {
+    let end = prefix_end(&RowKey::RESTORE_PROGRESS);
+    let progress: Result<Vec<_>, _> = rows.scan(&RowKey::RESTORE_PROGRESS, &end).collect();
+    progress?.into_iter().for_each(|(key, _)| rows.delete(key));
+    Ok(())
 }
 
 /// Returns the rows of `batch` if all of them are valid data rows, so that the batch can be sideloaded.
