@@ -7,6 +7,8 @@ pub mod recording;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use flotilla_cloud_migration::JobTarget;
+use flotilla_cloud_migration::command::{Create, Kind as JobKind};
 use flotilla_shardctrler::api::command::{Bootstrap, Command, Join, Kind, NewGroup, Register, Report};
 use flotilla_shardctrler::api::{GroupState, Registry, Replica};
 use flotilla_shardctrler::migration::limits::JOBS_MAX;
@@ -90,6 +92,24 @@ impl TestCtrler {
         self.apply_ok(Kind::Report(Report { gid: 1, incarnation: 1, initialised: true, settled: 1, member }));
     }
 
+    /// Reports for every group that is not torn down that it has settled the latest config.
+    pub fn settle_all(&mut self) {
+        let settled = self.state_machine.latest_config().num;
+        for group in self.state_machine.registry().groups.clone() {
+            if group.state() != GroupState::TornDown {
+                let member = group.replicas[0].member;
+                let report = Report {
+                    gid: group.gid,
+                    incarnation: group.incarnation,
+                    initialised: true,
+                    settled,
+                    member,
+                };
+                self.apply_ok(Kind::Report(report));
+            }
+        }
+    }
+
     /// Registers `node` in `zone`.
     pub fn add_node(&mut self, node: u64, zone: &str) {
         let Kind::Register(request) = register(node, 100 + node) else { unreachable!() };
@@ -105,7 +125,12 @@ impl TestCtrler {
 
     /// Applies a command without a request id or a timestamp.
     pub fn apply(&mut self, kind: Kind) -> Response {
-        self.apply_command(Command { request_id: 0, now_ms: 0, kind: Some(kind) })
+        self.apply_at(0, kind)
+    }
+
+    /// Applies a command without a request id, with `now_ms` as the leader's clock.
+    pub fn apply_at(&mut self, now_ms: u64, kind: Kind) -> Response {
+        self.apply_command(Command { request_id: 0, now_ms, kind: Some(kind) })
     }
 
     /// Applies a command. Panics if an invariant no longer holds.
@@ -355,11 +380,21 @@ pub fn register(node: u64, disk: u64) -> Kind {
     })
 }
 
+/// Returns the command of the cloud migration `id`, from an owner or a worker with this `epoch`.
+pub fn migration(id: u64, epoch: u64, kind: JobKind) -> Kind {
+    Kind::Migration(flotilla_cloud_migration::Command { id, epoch, kind: Some(kind) })
+}
+
+/// Returns the request that creates a cloud migration to `url`.
+pub fn create_job(url: &str) -> JobKind {
+    let target = Some(JobTarget { url: url.to_owned(), ..JobTarget::default() });
+    JobKind::Create(Create { target, options: None })
+}
+
 /// Returns whether the command force-removes a migration job, which is allowed even with cleanup pending.
 fn is_forced_forget(command: &Command) -> bool {
-    use flotilla_cloud_migration::command::Kind as Step;
     let Some(Kind::Migration(command)) = &command.kind else { return false };
-    matches!(&command.kind, Some(Step::Forget(forget)) if forget.force)
+    matches!(&command.kind, Some(JobKind::Forget(forget)) if forget.force)
 }
 
 /// Checks the cloud migration invariants: at most one job is active, states only advance, terminal states are

@@ -1,8 +1,7 @@
 //! Users, roles and revoked certificates. `TestCtrler` also checks after every command that a restart would
 //! load the same state, and that a refused command changed nothing.
 
-use flotilla_cloud_migration::command::{self as job, RestoreAction, RestoreStep};
-use flotilla_cloud_migration::{JobTarget, command::Kind as JobKind};
+use flotilla_cloud_migration::command::{Empty, Kind as JobKind, RestoreAction, RestoreStep};
 use flotilla_shardctrler::api::access::{
     AccessChange, Change, Grant, NewToken, NewUser, PREFIX_BYTES_MAX, Permission, REVOKED_SERIALS_MAX,
     ROLE_GRANTS_MAX, ROLES_MAX, Role, USER_ROLES_MAX, USER_TOKENS_MAX, USERS_MAX, User, UserRole, UserState,
@@ -12,7 +11,7 @@ use flotilla_shardctrler::api::command::{Command, Kind};
 use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
 use flotilla_shardctrler::api::{AccessRules, RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::{Code, Options, RECOVERY_STEP, Response, ShardCtrler};
-use flotilla_shardctrler_testkit::TestCtrler;
+use flotilla_shardctrler_testkit::{TestCtrler, create_job, migration};
 use flotilla_types::cluster_version::FIRST;
 use flotilla_types::{Engine, IndexedWriteBatch, StateMachine};
 
@@ -55,9 +54,7 @@ impl Cluster {
 
     #[track_caller]
     pub fn job(&mut self, kind: JobKind) -> u64 {
-        let command = flotilla_cloud_migration::Command { id: 0, epoch: 0, kind: Some(kind) };
-        let command = Command { request_id: 0, now_ms: 1, kind: Some(Kind::Migration(command)) };
-        let response = self.0.apply_command(command);
+        let response = self.0.apply_at(1, migration(0, 0, kind));
         assert_eq!(response.code(), Code::Ok, "{}", response.message);
         response.migration
     }
@@ -297,16 +294,13 @@ fn full_tables_refuse_additions_but_no_revocation() {
 #[test]
 fn manifest_gets_the_rules_from_the_start_of_its_job() {
     let mut cluster = Cluster::with_alice();
-    let target = Some(JobTarget { url: "s3://b/p".to_owned(), ..JobTarget::default() });
-    let create = JobKind::Create(job::Create { target, options: None });
-    let first = cluster.job(create);
+    let first = cluster.job(create_job("s3://b/p"));
     let before = cluster.rules();
     cluster.change(Change::DeleteUser("alice".into()));
     let dumped = |cluster: &Cluster, id| cluster.0.state_machine.dump_access(id).map(|it| (**it).clone());
     assert_eq!(dumped(&cluster, first), Some(before));
-    cluster.job(JobKind::Cancel(job::Empty {}));
-    let target = Some(JobTarget { url: "s3://b/q".to_owned(), ..JobTarget::default() });
-    let second = cluster.job(JobKind::Create(job::Create { target, options: None }));
+    cluster.job(JobKind::Cancel(Empty {}));
+    let second = cluster.job(create_job("s3://b/q"));
     assert_eq!((dumped(&cluster, first), dumped(&cluster, second)), (None, Some(cluster.rules())));
 }
 

@@ -2,18 +2,18 @@
 //! load the same state, and that a refused command changed nothing.
 
 use flotilla_cloud_migration::command::{
-    Assign, BackupDeleted, CompensationDone, Create, Empty, FileDone, FileDumped, FilePlan, FilesPlanned,
+    Assign, BackupDeleted, CompensationDone, Empty, FileDone, FileDumped, FilePlan, FilesPlanned,
     GroupFrozen, GroupRef, Kind, NodeRef, RecordPoint, RestoreAction, RunSchedule, SetProgress, SetSchedule,
 };
 use flotilla_cloud_migration::{
-    BackupRecord, BackupSchedule, Backups, Command, FileMeta, FreezeAck, FreezeUntil, Job, JobFailure,
-    JobOptions, JobState, JobTarget, limits,
+    BackupRecord, BackupSchedule, Backups, FileMeta, FreezeAck, FreezeUntil, Job, JobFailure, JobOptions,
+    JobState, JobTarget, limits,
 };
 use flotilla_shardctrler::api::command;
 use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
 use flotilla_shardctrler::api::{RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::{Code, Response};
-use flotilla_shardctrler_testkit::TestCtrler;
+use flotilla_shardctrler_testkit::{TestCtrler, create_job, migration};
 use flotilla_types::cluster_version::{FIRST, SECOND};
 
 const MINUTE: u64 = 60_000;
@@ -67,8 +67,7 @@ impl Cluster {
     }
 
     pub fn try_apply(&mut self, id: u64, kind: Kind) -> Response {
-        let kind = Some(command::Kind::Migration(Command { id, epoch: 1, kind: Some(kind) }));
-        self.ctrler.apply_command(command::Command { request_id: 0, now_ms: self.now_ms, kind })
+        self.ctrler.apply_at(self.now_ms, migration(id, 1, kind))
     }
 
     pub fn apply(&mut self, id: u64, kind: Kind) -> Response {
@@ -97,7 +96,7 @@ impl Cluster {
     }
 
     pub fn start_manual(&mut self) -> u64 {
-        self.apply(0, Kind::Create(Create { target: target("s3://b/p/manual"), options: None })).migration
+        self.apply(0, create_job("s3://b/p/manual")).migration
     }
 
     /// Takes the job through all its states. The cleanup of the node's local files stays pending.
@@ -140,8 +139,7 @@ impl Cluster {
     fn record_point(&mut self, epoch: u64, (chain, number): (u64, u64), base: u64) -> Code {
         let target = self.backups().schedule.and_then(|schedule| schedule.target);
         let point = RecordPoint { target, chain, number, base, time_ms: self.now_ms, ..Default::default() };
-        let command = Command { id: 0, epoch, kind: Some(Kind::RecordPoint(point)) };
-        self.ctrler.apply(command::Kind::Migration(command)).code()
+        self.ctrler.apply(migration(0, epoch, Kind::RecordPoint(point))).code()
     }
 
     fn back_up_at(&mut self, now_ms: u64) -> u64 {
@@ -382,8 +380,7 @@ fn later_restore_of_a_backup_issues_greater_fencing_tokens() {
         let config = cluster.apply(0, Kind::Restore(open.clone())).token;
         cluster.apply(0, Kind::Restore(RestoreAction { step: 1, config, ..open }));
         let lock = command::Lock { holder: "b".into(), ttl_ms: 1000, ..Default::default() };
-        let kind = Some(command::Kind::Lock(lock));
-        cluster.ctrler.apply_command(command::Command { request_id: 0, now_ms, kind }).token
+        cluster.ctrler.apply_at(now_ms, command::Kind::Lock(lock)).token
     };
     assert!(first_token(MIDNIGHT + MINUTE) > first_token(MIDNIGHT) + 1_000_000);
 }

@@ -1,10 +1,9 @@
 //! The controller's time can be reset after a clock jump, and a request id serves only one request.
 
-use flotilla_cloud_migration::command::{Create, Empty, Kind as JobKind};
-use flotilla_cloud_migration::{Command as JobCommand, JobTarget};
+use flotilla_cloud_migration::command::{Empty, Kind as JobKind};
 use flotilla_shardctrler::api::command::{Command, Kind, Lock, ResetClock};
 use flotilla_shardctrler::{Code, Options, Response};
-use flotilla_shardctrler_testkit::{TestCtrler, join};
+use flotilla_shardctrler_testkit::{TestCtrler, create_job, join, migration};
 
 const DAY: u64 = 86_400_000;
 const NOW: u64 = 1000 * DAY;
@@ -23,13 +22,8 @@ fn lock(holder: &str) -> Kind {
     Kind::Lock(Lock { holder: holder.to_owned(), ttl_ms: 1000, maybe_duplicate: false })
 }
 
-fn job(id: u64, kind: JobKind) -> Kind {
-    Kind::Migration(JobCommand { id, epoch: 0, kind: Some(kind) })
-}
-
 fn create() -> Kind {
-    let target = Some(JobTarget { url: "s3://bucket/prefix".to_owned(), ..JobTarget::default() });
-    job(0, JobKind::Create(Create { target, ..Create::default() }))
+    migration(0, 0, create_job("s3://bucket/prefix"))
 }
 
 fn reset(ctrler: &mut TestCtrler, now_ms: u64, clock_ms: u64) -> (Code, u64) {
@@ -54,7 +48,7 @@ fn after_a_reset_migrations_have_current_timestamps() {
     let ctrler = &mut ctrler();
     let id = apply(ctrler, 0, NOW + DAY, create()).migration;
     assert_eq!(reset(ctrler, NOW, NOW), (Code::Ok, DAY));
-    assert_eq!(apply(ctrler, 0, NOW + 5, job(id, JobKind::Cancel(Empty {}))).code(), Code::Ok);
+    assert_eq!(apply(ctrler, 0, NOW + 5, migration(id, 0, JobKind::Cancel(Empty {}))).code(), Code::Ok);
     let job = &ctrler.state_machine.migrations()[&id];
     assert_eq!((job.created_ms, job.updated_ms, job.timeline[0].at_ms), (NOW, NOW + 5, NOW));
 }
@@ -86,8 +80,8 @@ fn request_id_of_another_command_is_refused_and_changes_nothing() {
 fn resent_retry_of_the_latest_migration_is_the_same_request() {
     let ctrler = &mut ctrler();
     let id = apply(ctrler, 0, NOW, create()).migration;
-    apply(ctrler, 0, NOW, job(id, JobKind::Cancel(Empty {})));
-    let first = apply(ctrler, 7, NOW, job(0, JobKind::Retry(Empty {})));
+    apply(ctrler, 0, NOW, migration(id, 0, JobKind::Cancel(Empty {})));
+    let first = apply(ctrler, 7, NOW, migration(0, 0, JobKind::Retry(Empty {})));
     assert_eq!((first.code(), first.migration), (Code::Ok, id + 1), "{first:?}");
-    assert_eq!(apply(ctrler, 7, NOW, job(0, JobKind::Retry(Empty {}))), first);
+    assert_eq!(apply(ctrler, 7, NOW, migration(0, 0, JobKind::Retry(Empty {}))), first);
 }

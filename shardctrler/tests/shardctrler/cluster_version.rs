@@ -1,14 +1,13 @@
 //! Finalize, and the nodes that a cluster version admits.
 
-use flotilla_cloud_migration::command::{Create, Kind as JobKind, RestoreAction};
+use flotilla_cloud_migration::command::{Kind as JobKind, RestoreAction};
 use flotilla_cloud_migration::restore::{StandbyAction, StandbyStep};
-use flotilla_cloud_migration::{JobTarget, Standby, StandbyBase};
-use flotilla_shardctrler::api::command::{
-    Command, Drain, Finalize, Join, Kind, Move, MoveMany, NewGroup, Register, Report,
-};
+use flotilla_cloud_migration::{Standby, StandbyBase};
+use flotilla_shardctrler::api::command::{Command, Drain, Finalize, Kind, Move, MoveMany, Register, Report};
 use flotilla_shardctrler::api::recovery::{Assign, Begin, Recover, Step};
 use flotilla_shardctrler::api::{RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::{CachedResponse, Code, Options, RECOVERY_STEP, RowKey, ShardCtrler};
+use flotilla_shardctrler_testkit::{create_job, join, migration};
 use flotilla_types::cluster_version::SupportedVersions;
 use flotilla_types::{Engine, IndexedWriteBatch, Reader, StateMachine, Wire, WriteBatch};
 
@@ -65,7 +64,7 @@ fn finalize_needs_every_node_and_settled_configs_and_then_excludes_old_nodes() {
         (finalize(3), Code::Paused),
         (settle(2), Code::Ok),
         (finalize(3), Code::Ok),
-        (Kind::Join(Join { groups: vec![NewGroup { gid: 2, nodes: vec![2] }] }), Code::Ok),
+        (join(2, &[2]), Code::Ok),
     ];
     run(&mut cluster, steps);
     let latest = cluster.0.state_machine.latest_config();
@@ -95,8 +94,7 @@ fn fully_drained_node_delays_no_finalize_after_the_second_version() {
 #[test]
 fn finalize_waits_for_a_dump() {
     let mut cluster = upgraded();
-    let target = Some(JobTarget { url: "s3://b/p".to_owned(), ..JobTarget::default() });
-    cluster.job(JobKind::Create(Create { target, options: None }));
+    cluster.job(create_job("s3://b/p"));
     run(&mut cluster, [(finalize(2), Code::Paused)]);
 }
 
@@ -107,8 +105,7 @@ fn standby_is_finalized_only_between_the_loads_of_its_bases() {
     let standby = Some(Box::new(Standby { follows: true, base: base.clone(), ..Standby::default() }));
     cluster.job(JobKind::Restore(RestoreAction { restore: 7, standby, ..RestoreAction::default() }));
     let step = |revision, step| {
-        let kind = Some(JobKind::Standby(StandbyAction { restore: 7, revision, step: Some(step) }));
-        Kind::Migration(flotilla_cloud_migration::Command { id: 0, epoch: 0, kind })
+        migration(0, 0, JobKind::Standby(StandbyAction { restore: 7, revision, step: Some(step) }))
     };
     let steps = [
         (finalize(2), Code::Paused),
@@ -178,9 +175,8 @@ fn pins_wait_for_the_second_version() {
 fn recovery_keeps_the_pin_of_a_moving_shard_unless_its_target_is_abandoned() {
     for is_abandoned in [false, true] {
         let mut cluster = upgraded();
-        let join = Kind::Join(Join { groups: vec![NewGroup { gid: 2, nodes: vec![1] }] });
         let pin = Kind::Move(Move { shard: 0, gid: 2, release: false });
-        run(&mut cluster, [(finalize(2), Code::Ok), (join, Code::Ok), (pin, Code::Ok)]);
+        run(&mut cluster, [(finalize(2), Code::Ok), (join(2, &[1]), Code::Ok), (pin, Code::Ok)]);
         let action = RecoveryAction::Abandon.into();
         let target = RecoveredGroup { gid: 2, incarnation: 3, action, ..RecoveredGroup::default() };
         let groups = Vec::from_iter(is_abandoned.then_some(target));

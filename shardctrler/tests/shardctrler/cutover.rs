@@ -8,7 +8,7 @@ use flotilla_shardctrler::api::Recovery;
 use flotilla_shardctrler::api::access::Change;
 use flotilla_shardctrler::api::command::{self, Lock};
 use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
-use flotilla_shardctrler_testkit::join;
+use flotilla_shardctrler_testkit::{join, migration};
 use flotilla_types::cluster_version::SECOND;
 
 use crate::backup_schedule::{Cluster, hourly};
@@ -43,15 +43,11 @@ fn record_last_point(source: &mut Cluster) {
     let cutover = source.backups().cutover.unwrap_or_default().id;
     let point =
         RecordPoint { target: continuous().target, chain: 1, number: 9, cutover, ..Default::default() };
-    let record = flotilla_cloud_migration::Command { id: 0, epoch: 0, kind: Some(Kind::RecordPoint(point)) };
-    assert_eq!(apply(source, command::Kind::Migration(record)), Code::Ok);
+    assert_eq!(apply(source, migration(0, 0, Kind::RecordPoint(point))), Code::Ok);
 }
 
 fn apply(source: &mut Cluster, kind: command::Kind) -> Code {
-    source
-        .ctrler
-        .apply_command(command::Command { request_id: 0, now_ms: source.now_ms, kind: Some(kind) })
-        .code()
+    source.ctrler.apply_at(source.now_ms, kind).code()
 }
 
 fn change(source: &mut Cluster, next: CutoverState, edit: impl Fn(&mut ChangeCutoverRequest)) -> Code {
@@ -175,9 +171,8 @@ fn recovered_controller_needs_force_to_end_a_cutover_that_may_have_been_committe
         assert!(after.is_in_doubt() && after.id > before.id, "{state:?} became {after:?}");
         let requests = [(Fenced, false), (Committed, true), (Cancelling, false), (Cancelling, true)];
         let codes = requests.map(|(next, force)| {
-            let kind = Some(Kind::ChangeCutover(ChangeCutoverRequest { force, ..after.change_to(next) }));
-            let change = flotilla_cloud_migration::Command { id: 0, epoch: 0, kind };
-            let kind = Some(command::Kind::Migration(change));
+            let request = ChangeCutoverRequest { force, ..after.change_to(next) };
+            let kind = Some(migration(0, 0, Kind::ChangeCutover(request)));
             source.apply_unchecked(command::Command { request_id: 0, now_ms: 1, kind }).code()
         });
         assert_eq!(codes, [Code::Ok, Code::Refused, Code::Refused, Code::Ok], "{state:?}");

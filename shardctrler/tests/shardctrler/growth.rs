@@ -2,17 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_cloud_migration::command::{Create, Kind as JobKind};
-use flotilla_cloud_migration::{Command as JobCommand, JobTarget};
 use flotilla_shardctrler::api::command::{
-    AutoJoin, ChangeReplicas, Command, Configure, Drain, Join, Kind, Leave, NewGroup, Report,
+    AutoJoin, ChangeReplicas, Configure, Drain, Join, Kind, Leave, NewGroup,
 };
 use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
-use flotilla_shardctrler::api::{ChangeCause, GroupState, RecoveredGroup, Recovery, RecoveryAction};
+use flotilla_shardctrler::api::{ChangeCause, RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::growth::{self, Availability, Growth};
 use flotilla_shardctrler::placement::{self, Health, Observations};
 use flotilla_shardctrler::{Code, Options};
-use flotilla_shardctrler_testkit::{TestCtrler, join};
+use flotilla_shardctrler_testkit::{TestCtrler, create_job, join, migration};
 use flotilla_types::limits::GROUPS_MAX;
 
 /// A controller, and the nodes that its leader does not see as `Up`.
@@ -39,24 +37,7 @@ impl Cluster {
 
     fn join(&mut self, gid: u64, nodes: &[u64]) {
         self.ctrler.apply_ok(join(gid, nodes));
-        self.settle();
-    }
-
-    fn settle(&mut self) {
-        let state = self.ctrler.state_machine.clone();
-        for group in state.registry().groups.iter().filter(|group| group.state() != GroupState::TornDown) {
-            let gid = group.gid;
-            let incarnation = group.incarnation;
-            let member = group.replicas[0].member;
-            let settled = state.latest_config().num;
-            self.ctrler.apply_ok(Kind::Report(Report {
-                gid,
-                incarnation,
-                initialised: true,
-                settled,
-                member,
-            }));
-        }
+        self.ctrler.settle_all();
     }
 
     fn availability(&self, node: u64) -> Availability {
@@ -87,7 +68,7 @@ impl Cluster {
     fn grow(&mut self) -> Vec<u64> {
         if let Some(proposal) = self.proposal() {
             self.ctrler.apply_ok(proposal);
-            self.settle();
+            self.ctrler.settle_all();
         }
         assert!(self.proposal().is_none(), "one proposal reaches the target");
         self.ctrler.live_groups().into_iter().collect()
@@ -177,7 +158,7 @@ fn leave_is_not_undone_but_new_nodes_still_get_groups() {
     let mut cluster = Cluster::new(64, 3, 1);
     cluster.grow();
     cluster.ctrler.apply_ok(Kind::Leave(Leave { gids: vec![1] }));
-    cluster.settle();
+    cluster.ctrler.settle_all();
     cluster.assert_waits("asks for 2 groups on 3 nodes (1 fewer after flotilla ctl leave");
     cluster.ctrler.add_node(4, "");
     assert_eq!(cluster.grow(), [2, 3, 4]);
@@ -194,7 +175,7 @@ fn setting_the_policy_again_replaces_a_group_that_left_once_its_shards_have_move
     cluster.ctrler.apply_ok(Kind::Leave(Leave { gids: vec![1] }));
     cluster.configure(1);
     cluster.assert_waits("the shard moves of config 3 have not finished");
-    cluster.settle();
+    cluster.ctrler.settle_all();
     assert_eq!(cluster.grow(), [2, 3, u64::MAX]);
 }
 
@@ -229,10 +210,7 @@ fn repairs_and_drains_come_first_but_balancing_does_not() {
 #[test]
 fn new_groups_wait_for_a_backup_that_is_starting() {
     let mut cluster = ready_to_grow();
-    let target = Some(JobTarget { url: "s3://b/p/".to_owned(), ..JobTarget::default() });
-    let kind = Some(JobKind::Create(Create { target, ..Create::default() }));
-    let kind = Some(Kind::Migration(JobCommand { id: 0, epoch: 1, kind }));
-    let response = cluster.ctrler.apply_command(Command { request_id: 0, now_ms: 1_000_000, kind });
+    let response = cluster.ctrler.apply_at(1_000_000, migration(0, 1, create_job("s3://b/p/")));
     assert_eq!(response.code(), Code::Ok, "{}", response.message);
     cluster.assert_waits("migration 1 is starting");
 }

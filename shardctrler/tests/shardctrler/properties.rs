@@ -7,7 +7,7 @@ use flotilla_shardctrler::api::command::{
 };
 use flotilla_shardctrler::api::{GroupState, Replica};
 use flotilla_shardctrler::{Code, Options, Query, QueryResult, RowKey};
-use flotilla_shardctrler_testkit::{CLUSTER, TestCtrler, bootstrap};
+use flotilla_shardctrler_testkit::{CLUSTER, TestCtrler};
 use flotilla_types::cluster_version::{FIRST, SECOND};
 use flotilla_types::{Bytes, Engine, Wire, WriteBatch};
 use proptest::collection::vec;
@@ -272,21 +272,6 @@ fn command() -> impl Strategy<Value = Command> {
         .prop_map(|(request_id, now_ms, kind)| Command { request_id, now_ms, kind })
 }
 
-/// Reports for every group that is not torn down that it has settled the latest config (finished all its
-/// shard moves up to it).
-fn settle_all(ctrler: &mut TestCtrler) {
-    let settled = ctrler.state_machine.latest_config().num;
-    for group in ctrler.state_machine.registry().groups.clone() {
-        if group.state() != GroupState::TornDown {
-            let gid = group.gid;
-            let incarnation = group.incarnation;
-            let report =
-                Report { gid, incarnation, initialised: true, settled, member: group.replicas[0].member };
-            assert_eq!(ctrler.apply(Kind::Report(report)).code(), Code::Ok);
-        }
-    }
-}
-
 /// Asserts that no group is still leaving, and that configs and group records are within their retention
 /// limits.
 fn assert_garbage_collected(ctrler: &TestCtrler) {
@@ -318,14 +303,14 @@ proptest! {
                 );
             }
             if settle {
-                settle_all(&mut ctrler);
+                ctrler.settle_all();
             }
             let QueryResult::Status(status) = ctrler.query(Query::Status) else {
                 panic!("expected a status")
             };
             prop_assert!(status.config + 1 - status.config_oldest <= small_options().retained_configs_max);
         }
-        settle_all(&mut ctrler);
+        ctrler.settle_all();
         if !ctrler.live_groups().is_empty() {
             assert_garbage_collected(&ctrler);
         }
@@ -347,7 +332,7 @@ proptest! {
                 _ => Kind::MoveMany(MoveMany { base, moves: vec![request] }),
             });
             if choice == 0 {
-                settle_all(&mut ctrler);
+                ctrler.settle_all();
             }
         }
     }
@@ -359,8 +344,7 @@ proptest! {
             .prop_map(|(shard, gid)| Kind::Move(Move { shard, gid, release: false }))], 1..120),
     ) {
         let mut ctrler = TestCtrler::bootstrapped(small_options(), 4, 3);
-        ctrler.apply(Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1, 2] }] }));
-        settle_all(&mut ctrler);
+        ctrler.join_first_group(&[1, 2]);
         for kind in steps {
             ctrler.apply(kind);
         }
@@ -369,10 +353,9 @@ proptest! {
     #[test]
     fn random_continuous_backup_commands_preserve_invariants(steps in vec(continuous_backup(), 1..200)) {
         let mut ctrler = TestCtrler::bootstrapped(small_options(), 4, 3);
-        ctrler.apply(Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1, 2] }] }));
-        settle_all(&mut ctrler);
+        ctrler.join_first_group(&[1, 2]);
         for kind in steps {
-            ctrler.apply_command(Command { request_id: 0, now_ms: 1, kind: Some(kind) });
+            ctrler.apply_at(1, kind);
         }
     }
 
@@ -414,16 +397,6 @@ proptest! {
             }
         }
     }
-}
-
-#[test]
-fn bootstrap_is_idempotent_and_immutable() {
-    let mut ctrler = TestCtrler::new(Options::default());
-    assert_eq!(ctrler.apply(bootstrap(8, 3)).code(), Code::Ok);
-    let digest = ctrler.digest();
-    assert_eq!(ctrler.apply(bootstrap(8, 3)).code(), Code::Ok);
-    assert_eq!(ctrler.apply(bootstrap(9, 3)).code(), Code::Refused);
-    assert_eq!(ctrler.digest(), digest);
 }
 
 /// Checks that the random commands reach the interesting outcomes, so that the tests above are not vacuous.
@@ -478,7 +451,7 @@ fn random_commands_cover_expected_outcomes() {
             let code = ctrler.apply_command(command).code();
             seen.extend(fresh.then(|| format!("{name} {code:?}")));
             if settle {
-                settle_all(&mut ctrler);
+                ctrler.settle_all();
             }
             let groups = &ctrler.state_machine.registry().groups;
             seen.extend(groups.iter().map(|group| format!("{:?}", group.state())));

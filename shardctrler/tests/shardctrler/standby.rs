@@ -9,7 +9,7 @@ use flotilla_cloud_migration::{JobFailure, Standby, StandbyBase};
 use flotilla_shardctrler::Code;
 use flotilla_shardctrler::api::AccessRules;
 use flotilla_shardctrler::api::access::UserState;
-use flotilla_shardctrler::api::command::{Command, Kind};
+use flotilla_shardctrler_testkit::migration;
 
 use crate::access::Cluster;
 
@@ -35,9 +35,8 @@ fn run<const N: usize>(steps: [(u64, StandbyStep, Code); N]) -> Cluster {
         cluster.job(JobKind::Restore(RestoreAction { restore, standby, ..RestoreAction::default() }));
     }
     for (index, (revision, step, code)) in steps.into_iter().enumerate() {
-        let kind = Some(JobKind::Standby(StandbyAction { restore: 7, revision, step: Some(step) }));
-        let kind = Some(Kind::Migration(flotilla_cloud_migration::Command { id: 0, epoch: 0, kind }));
-        let response = cluster.0.apply_command(Command { request_id: 0, now_ms: 1, kind });
+        let kind = JobKind::Standby(StandbyAction { restore: 7, revision, step: Some(step) });
+        let response = cluster.0.apply_at(1, migration(0, 0, kind));
         assert_eq!(response.code(), code, "step {index}: {}", response.message);
     }
     cluster

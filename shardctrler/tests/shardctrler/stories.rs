@@ -93,14 +93,13 @@ impl StoryRunner {
         }
         let request_id = prefix.map(|id| id.trim_start_matches('r').parse()).transpose()?.unwrap_or(0);
         let old = self.ctrler.state_machine.latest_config().clone();
-        if let Kind::Migration(_) = kind {
-            let response =
-                self.ctrler.apply_command(Command { request_id, now_ms: self.now_ms, kind: Some(kind) });
-            return Ok(show_migration(&response));
-        }
+        let is_migration = matches!(kind, Kind::Migration(_));
         let locking = matches!(kind, Kind::Lock(_) | Kind::Unlock(_));
         let command = Command { request_id, now_ms: self.now_ms, kind: Some(kind) };
         let response = self.ctrler.apply_command(command);
+        if is_migration {
+            return Ok(show_migration(&response));
+        }
         let mut text = show_response(&response, locking);
         let new = self.ctrler.state_machine.latest_config();
         if new.num != old.num {

@@ -16,7 +16,6 @@
 //! ```
 
 use std::error::Error;
-use std::str::FromStr;
 
 use flotilla_cloud_migration::command::{
     AddEvent, Assign, CompensationDone, Create, Empty, FileDone, FileDumped, FilePlan, FilesPlanned, Forget,
@@ -28,6 +27,8 @@ use flotilla_cloud_migration::{
     JobState, JobTarget, UploadedPart, view,
 };
 use goldenscript::ArgumentConsumer;
+
+use super::{keyword_arg, required_arg};
 
 type ParseResult<T> = Result<T, Box<dyn Error>>;
 
@@ -210,18 +211,6 @@ fn plan(args: &mut ArgumentConsumer<'_>) -> ParseResult<Kind> {
         }
     }
     Ok(Kind::FilesPlanned(FilesPlanned { gid, offset, files, last }))
-}
-
-fn required_arg<T: FromStr<Err: Error + 'static>>(args: &mut ArgumentConsumer<'_>) -> ParseResult<T> {
-    Ok(args.next_pos().ok_or("an argument is missing")?.parse()?)
-}
-
-fn keyword_arg<T: FromStr<Err: Error + 'static>>(
-    args: &mut ArgumentConsumer<'_>,
-    name: &str,
-    default: T,
-) -> ParseResult<T> {
-    Ok(args.take_key(name).map(str::parse).transpose()?.unwrap_or(default))
 }
 
 /// Formats a job on one line. A group is shown as `g1 n2#3 4/5/6`: assigned to node 2 with assignment number
