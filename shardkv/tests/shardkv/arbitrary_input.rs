@@ -515,9 +515,8 @@ fn session_expired_reply_carries_time_above_floor() {
     let mut group = Group::new(options);
     group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1], cluster_version: 1 }));
     let mut write = |client, issued_at_ms| {
-        let id = Some(WriteId { client, lane: 0, seq: 1, issued_at_ms });
-        let op = Some(Op { kind: Some(cluster::put(b"a", b"1", 0)) });
-        group.commit(Kind::Write(Write { shard: 0, id, op, now_ms: 1_000_000, ..Write::default() }))
+        let id = WriteId { client, lane: 0, seq: 1, issued_at_ms };
+        group.commit(Kind::Write(cluster::write_of(0, id, cluster::put(b"a", b"1", 0), 1_000_000)))
     };
     for client in 1..=6 {
         assert_eq!(write(client, 1_059_000 + client).code(), Code::Ok, "client {client}");

@@ -1,13 +1,13 @@
 //! The work of a command, a log entry and a page of a scan is bounded by the stored data that it touches, not
 //! by the size of the request.
 
-use flotilla_shardkv::api::command::{Kind, Tick, Write};
-use flotilla_shardkv::api::op::{Expected, Kind as OpKind, Op};
+use flotilla_shardkv::api::command::{Kind, Tick};
+use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
 use flotilla_shardkv::api::{
     Code, Freeze, LockMode, Query, QueryResult, Reply, ScanQuery, ShardStatus, WriteId,
 };
 use flotilla_shardkv::{Action, KvLimits, Options, ShardKv};
-use flotilla_shardkv_testkit::cluster::{append, apply_entries, atomic, cas, delete, get, put};
+use flotilla_shardkv_testkit::cluster::{append, apply_entries, atomic, cas, delete, get, put, write_of};
 use flotilla_shardkv_testkit::steps::txn_of;
 use flotilla_types::limits::{TXN_OPS_MAX, VALUE_BYTES_MAX};
 use flotilla_types::{
@@ -18,9 +18,9 @@ const NOW_MS: u64 = 1_000_000;
 const MIB: usize = 1024 * 1024;
 
 /// A group that serves every shard.
-struct Group {
-    kv: ShardKv,
-    engine: MemEngine,
+pub struct Group {
+    pub kv: ShardKv,
+    pub engine: MemEngine,
 }
 
 impl Group {
@@ -28,7 +28,7 @@ impl Group {
         Self::with_limits(shards, KvLimits::default())
     }
 
-    fn with_limits(shards: u32, limits: KvLimits) -> Self {
+    pub fn with_limits(shards: u32, limits: KvLimits) -> Self {
         let options = Options { limits, ..Options::new(GroupId(1), ConfigNum(1), shards) };
         let engine = MemEngine::default();
         let kv = ShardKv::open(&options, &engine.view());
@@ -80,9 +80,9 @@ fn write(client: u64, op: OpKind) -> Kind {
     write_at(0, client, NOW_MS, op)
 }
 
-fn write_at(shard: u32, client: u64, now_ms: u64, op: OpKind) -> Kind {
-    let id = Some(WriteId { client, lane: 0, seq: 1, issued_at_ms: now_ms });
-    Kind::Write(Write { shard, id, op: Some(Op { kind: Some(op) }), now_ms, ..Write::default() })
+/// Returns the first write of `client`.
+pub fn write_at(shard: u32, client: u64, now_ms: u64, op: OpKind) -> Kind {
+    Kind::Write(write_of(shard, WriteId { client, lane: 0, seq: 1, issued_at_ms: now_ms }, op, now_ms))
 }
 
 #[test]

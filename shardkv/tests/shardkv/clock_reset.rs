@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::freeze::Freeze;
-use flotilla_shardkv::api::{Code, Query, QueryResult, Reply, ResetClock, ScanQuery, ShardPhase, WriteId};
+use flotilla_shardkv::api::{Code, Reply, ResetClock, ScanQuery, ShardPhase, WriteId};
 use flotilla_shardkv::{KvLimits, Options};
 use flotilla_shardkv_testkit::cluster::{Group, TestCluster, append, put, to_bytes};
 use flotilla_types::{ConfigNum, GroupId, ShardId, StateMachine};
@@ -78,10 +78,7 @@ impl Shard {
             keys_only: true,
             ..ScanQuery::default()
         };
-        match self.serving().leader.query(Query::Scan { scan, now_ms: 0 }) {
-            QueryResult::Page(page) => page.rows[0].expires_at_ms,
-            other => panic!("expected a page: {other:?}"),
-        }
+        self.serving().leader.page(scan, 0).rows[0].expires_at_ms
     }
 
     fn has(&mut self, key: &str) -> bool {
@@ -227,10 +224,7 @@ fn outdated_copy_of_an_evicted_session_is_not_trusted_after_the_floor_was_lowere
     shard.start_move();
     shard.cluster.chunk_bytes = 1000;
     (0..2).for_each(|_| shard.step());
-    let sessions = |group: &Group| match group.leader.query(Query::Status) {
-        QueryResult::Status(status) => status.shards[0].sessions,
-        other => panic!("expected a status: {other:?}"),
-    };
+    let sessions = |group: &Group| group.leader.status().shards[0].sessions;
     assert_eq!(sessions(&shard.cluster.groups[1]), 1, "the target has copied the first write's session");
     let second = WriteId { seq: 2, ..first };
     assert_eq!(shard.retry(second), Code::Ok);

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use flotilla_shardkv::KvLimits;
 use flotilla_shardkv::api::op::{Expected, Get, Kind as OpKind, Put};
 use flotilla_shardkv::api::txn::Condition;
-use flotilla_shardkv::api::{Code, Query, QueryResult, ScanPage, ScanQuery, ValueType};
+use flotilla_shardkv::api::{Code, ScanPage, ScanQuery, ValueType};
 use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
 use flotilla_shardkv_testkit::cluster::{
@@ -48,11 +48,7 @@ fn shard_with_list() -> Shard {
 }
 
 fn scan(shard: &mut Shard, query: ScanQuery) -> ScanPage {
-    let scan = ScanQuery { shards: vec![ShardId(0)], ..query };
-    match shard.serving().leader.query(Query::Scan { scan, now_ms: 0 }) {
-        QueryResult::Page(page) => page,
-        other => panic!("expected a page: {other:?}"),
-    }
+    shard.serving().leader.page(ScanQuery { shards: vec![ShardId(0)], ..query }, 0)
 }
 
 #[test]

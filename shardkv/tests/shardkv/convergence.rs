@@ -7,8 +7,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use flotilla_shardkv::api::command::{Kind, Seal, Write};
-use flotilla_shardkv::api::op::Op;
+use flotilla_shardkv::api::command::{Kind, Seal};
 use flotilla_shardkv::api::{
     Chunk, Code, Command, Query, QueryResult, TransferCursor, TransferPhase, TransferReply, WriteId,
 };
@@ -46,9 +45,8 @@ fn apply(replica: &mut Replica, kinds: impl IntoIterator<Item = Kind>) {
 fn writes(numbers: std::ops::Range<u64>, keys: u64) -> impl Iterator<Item = Kind> {
     numbers.map(move |number| {
         let key = format!("key-{:05}", number * 7919 % keys);
-        let op = Some(Op { kind: Some(cluster::put(key.as_bytes(), &[b'v'; 100], 0)) });
-        let id = Some(WriteId { client: 7, lane: 0, seq: number + 1, issued_at_ms: NOW_MS });
-        Kind::Write(Write { shard: 0, id, op, now_ms: NOW_MS, ..Write::default() })
+        let id = WriteId { client: 7, lane: 0, seq: number + 1, issued_at_ms: NOW_MS };
+        Kind::Write(cluster::write_of(0, id, cluster::put(key.as_bytes(), &[b'v'; 100], 0), NOW_MS))
     })
 }
 

@@ -13,7 +13,7 @@ use crate::clock_reset::Shard;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// Returns the remaining TTL and the expiry time of the key `k`, which must exist.
-fn expiry(shard: &mut Shard) -> (u64, u64) {
+pub fn expiry(shard: &mut Shard) -> (u64, u64) {
     let now_ms = shard.cluster.now_ms;
     let reply = shard.serving().get(&to_bytes(b"k"), now_ms);
     assert_eq!(reply.code(), Code::Ok);

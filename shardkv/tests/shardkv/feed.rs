@@ -1,22 +1,21 @@
 //! Change feeds: from a valid position every change is read once and in order, whatever happens to the shard.
 
 use bytes::Bytes;
-use flotilla_shardkv::api::command::{Kind, Tick, Write};
+use flotilla_shardkv::api::command::{Kind, Tick};
 use flotilla_shardkv::api::feed::{
     ChangesQuery, Event, EventKind, FeedPosition, FeedState, RenewFeeds, ShardChanges,
 };
-use flotilla_shardkv::api::freeze::Freeze;
 use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
 use flotilla_shardkv::api::recovery::{Pause, RecoveryStep, Reset, StepKind};
 use flotilla_shardkv::api::txn::Verdict;
 use flotilla_shardkv::api::{
-    Chunk, Code, Command, Op, Query, QueryResult, Reply, ShardPhase, TransferReply, WriteId,
+    Chunk, Code, Command, Query, QueryResult, Reply, ShardPhase, TransferReply, WriteId,
 };
 use flotilla_shardkv::rows::{KeySpace, RowKey};
 use flotilla_shardkv::{Action, KvLimits};
 use flotilla_shardkv_testkit::cluster::txn::txn;
 use flotilla_shardkv_testkit::cluster::{
-    Replica, append, atomic, cas, delete, expire, get, invariants, put, put_until,
+    Replica, append, atomic, cas, delete, expire, get, invariants, put, put_until, write_of,
 };
 use flotilla_types::{
     ConfigNum, Engine, GroupId, IndexedWriteBatch, PerformanceHints, ShardConfig, ShardId, StateMachine,
@@ -131,9 +130,7 @@ impl Shard {
     }
 
     fn write_command(&mut self, op: OpKind) -> Kind {
-        let id = Some(self.cluster.fresh_id());
-        let op = Some(Op { kind: Some(op) });
-        Kind::Write(Write { id, op, now_ms: self.cluster.now_ms, ..Write::default() })
+        Kind::Write(write_of(0, self.cluster.fresh_id(), op, self.cluster.now_ms))
     }
 }
 
@@ -187,10 +184,7 @@ fn each_committed_change_has_one_event() {
         ChangesQuery { start: "b".into(), end: "c".into(), keys_only: true, ..query(0, Some(1), usize::MAX) };
     let changes = read(&shard.serving().leader, filtered).remove(0);
     assert_eq!((show(&changes.events).as_str(), changes.through), ("5:b=", 7));
-    let QueryResult::Status(status) = shard.serving().leader.query(Query::Status) else {
-        panic!("expected a status")
-    };
-    assert_eq!(status.shards[0].feed_events, Some(6));
+    assert_eq!(shard.serving().leader.status().shards[0].feed_events, Some(6));
 }
 
 #[test]
@@ -382,8 +376,7 @@ fn clock_reset_keeps_the_feed_and_events_report_unix_time() {
 fn frozen_group_starts_a_feed_and_ends_none() {
     let mut shard = Shard::new(KvLimits::default());
     shard.run(put(b"k", b"v", 0));
-    let freeze = Freeze { freeze: 1, migration: 1, config: 1, lease_ms: 1000, ..Freeze::default() };
-    assert_eq!(shard.serving().commit(Kind::Freeze(freeze)).code(), Code::Ok);
+    shard.freeze();
     let proof = shard.serving().leader.kv.freeze_proof(1);
     shard.renew(UNLIMITED);
     shard.expire_after(9 * KEEP_MS);

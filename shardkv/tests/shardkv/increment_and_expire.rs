@@ -3,16 +3,10 @@
 
 use flotilla_shardkv::KvLimits;
 use flotilla_shardkv::api::{Code, Reply};
-use flotilla_shardkv_testkit::cluster::{atomic, expire, get, increment, put, to_bytes};
+use flotilla_shardkv_testkit::cluster::{atomic, expire, get, increment, put};
 
 use crate::clock_reset::Shard;
-
-fn ttl_ms(shard: &mut Shard) -> u64 {
-    let now_ms = shard.cluster.now_ms;
-    let reply = shard.serving().get(&to_bytes(b"k"), now_ms);
-    assert_eq!(reply.code(), Code::Ok);
-    reply.ttl_ms
-}
+use crate::expiry_times::expiry;
 
 #[test]
 fn increment_accepts_only_plain_decimal_integers_and_never_wraps() {
@@ -61,7 +55,7 @@ fn expire_sets_refreshes_and_clears_a_ttl_but_revives_no_key() {
         assert!(reply.version > std::mem::replace(&mut version, reply.version));
         shard.cluster.now_ms += 40;
         shard.cluster.settle();
-        assert_eq!(ttl_ms(&mut shard), new_ms.saturating_sub(40));
+        assert_eq!(expiry(&mut shard).0, new_ms.saturating_sub(40));
         assert_eq!(shard.get("k").as_deref(), Some("v"));
     }
     shard.cluster.now_ms += 30;
@@ -98,6 +92,6 @@ fn retry_gets_the_first_value_and_ttl_after_a_move_and_a_restore() {
         shard.complete_move();
         shard.dump_and_restore();
         assert_eq!(Reply { time_ms: first.time_ms, ..shard.write(id, op) }, first);
-        assert_eq!((shard.get("k").as_deref(), ttl_ms(&mut shard)), (Some("8"), 800));
+        assert_eq!((shard.get("k").as_deref(), expiry(&mut shard).0), (Some("8"), 800));
     }
 }

@@ -5,10 +5,10 @@ use flotilla_shardkv::api::command::{Kind, Write};
 use flotilla_shardkv::api::freeze::{Freeze, SetFence, Thaw};
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::txn::Condition;
-use flotilla_shardkv::api::{Code, Command, Op, Query, QueryResult, Reply, WriteId};
+use flotilla_shardkv::api::{Code, Command, Query, QueryResult, Reply, WriteId};
 use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
-use flotilla_shardkv_testkit::cluster::{apply_entries, atomic, expire, get, keep_alive, put};
+use flotilla_shardkv_testkit::cluster::{apply_entries, atomic, expire, get, keep_alive, put, write_of};
 use flotilla_types::shares::{Account, UNMETERED};
 use flotilla_types::{Reader, ShardId};
 
@@ -139,9 +139,7 @@ fn keep_alive_with_a_version_succeeds_during_a_freeze_and_is_applied_by_the_last
         (keep_alive(b"k", 10, 1), false),
     ] {
         let reply = Reply { message: "reworded".to_owned(), ..shard.run(op.clone()) };
-        let id = Some(shard.cluster.fresh_id());
-        let op = Some(Op { kind: Some(op) });
-        let write = Write { id, op, now_ms: shard.cluster.now_ms, ..Write::default() };
+        let write = write_of(0, shard.cluster.fresh_id(), op, shard.cluster.now_ms);
         assert_eq!(shard.serving().leader.kv.is_deferral_refusal(&write, &reply), is_beyond_limits);
     }
     shard.cluster.has_trusted_clocks = false;
@@ -175,10 +173,7 @@ fn fence_waits_until_the_continuous_backup_can_get_the_deferred_keep_alives() {
 fn apply_all(shard: &mut Shard, account: Account, ops: impl IntoIterator<Item = OpKind>) -> Vec<Code> {
     let id = shard.cluster.fresh_id();
     let now_ms = shard.cluster.now_ms;
-    let write = |(op, seq)| {
-        let op = Some(Op { kind: Some(op) });
-        Kind::Write(Write { id: Some(WriteId { seq, ..id }), op, now_ms, account, ..Write::default() })
-    };
+    let write = |(op, seq)| Kind::Write(Write { account, ..write_of(0, WriteId { seq, ..id }, op, now_ms) });
     let entry = ops.into_iter().zip(1..).map(write).collect();
     let leader = &mut shard.serving().leader;
     apply_entries(&mut leader.kv, &leader.engine, vec![entry]).iter().map(Reply::code).collect()
@@ -198,9 +193,8 @@ fn freeze_defers_the_keep_alives_of_8192_keys_within_shares_and_keeps_renewing_t
     let codes = apply_all(&mut shard, 1, [1].into_iter().chain(1..=SHARE).map(renew));
     assert!(codes.iter().all(|code| *code == Code::Ok), "a repeat does not count");
     assert_eq!(apply_all(&mut shard, 1, [SHARE + 1, SHARE].map(renew)), [Code::ReadOnly, Code::Ok]);
-    let id = Some(shard.cluster.fresh_id());
-    let op = Some(Op { kind: Some(renew(SHARE + 1)) });
-    let write = Write { id, op, now_ms: shard.cluster.now_ms, account: 1, ..Write::default() };
+    let id = shard.cluster.fresh_id();
+    let write = Write { account: 1, ..write_of(0, id, renew(SHARE + 1), shard.cluster.now_ms) };
     let QueryResult::Reply(refusal) = shard.serving().leader.query(Query::PrecheckWrite(write)) else {
         panic!("the leader must keep the retries out of the log")
     };

@@ -1,20 +1,18 @@
 //! A page of a scan merges the shards that the group serves, names the others, and reads little more than it
 //! returns.
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use flotilla_shardkv::api::command::{Kind, Tick, Write};
-use flotilla_shardkv::api::op::Op;
+use flotilla_shardkv::api::command::{Kind, Tick};
 use flotilla_shardkv::api::{Code, Query, QueryResult, ScanPage, ScanQuery, WriteId};
 use flotilla_shardkv::{Options, ShardKv};
-use flotilla_shardkv_testkit::cluster::{apply_entries, put};
-use flotilla_types::engine::{KvPairs, MemReader};
+use flotilla_shardkv_testkit::cluster::{apply_entries, put, write_of};
 use flotilla_types::{
-    Bytes, ConfigNum, EngineError, GroupId, MemEngine, PerformanceHints, Reader, ShardConfig, ShardId,
-    StateMachine, shard_of_key,
+    Bytes, ConfigNum, GroupId, MemEngine, PerformanceHints, ShardConfig, ShardId, StateMachine, shard_of_key,
 };
 use proptest::prelude::*;
+
+use crate::read_amplification::CountingReader;
 
 const NOW_MS: u64 = 1_000_000;
 
@@ -24,24 +22,6 @@ struct Group {
     engine: MemEngine,
     shards: u32,
     writes: u64,
-}
-
-/// A reader that counts its seeks and the rows that it returns.
-struct CountingReader {
-    view: MemReader,
-    seeks: Cell<usize>,
-    rows: Cell<usize>,
-}
-
-impl Reader for CountingReader {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.view.get(key)
-    }
-
-    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> KvPairs<'a> {
-        self.seeks.set(self.seeks.get() + 1);
-        Box::new(self.view.scan(start, end).inspect(|_| self.rows.set(self.rows.get() + 1)))
-    }
 }
 
 impl Group {
@@ -62,10 +42,9 @@ impl Group {
     /// Returns whether the group serves the key.
     fn put(&mut self, key: &[u8], value: &[u8], ttl_ms: u64) -> bool {
         self.writes += 1;
-        let id = Some(WriteId { client: 1, lane: 0, seq: self.writes, issued_at_ms: NOW_MS });
+        let id = WriteId { client: 1, lane: 0, seq: self.writes, issued_at_ms: NOW_MS };
         let shard = shard_of_key(key, self.shards).get();
-        let op = Some(Op { kind: Some(put(key, value, ttl_ms)) });
-        self.apply(Kind::Write(Write { shard, id, op, now_ms: NOW_MS, ..Write::default() })) == Code::Ok
+        self.apply(Kind::Write(write_of(shard, id, put(key, value, ttl_ms), NOW_MS))) == Code::Ok
     }
 
     fn all_shards(&self) -> ScanQuery {
@@ -74,7 +53,7 @@ impl Group {
 
     /// Returns the result, and the numbers of seeks and of rows read.
     fn scan(&self, scan: ScanQuery, now_ms: u64) -> (QueryResult, usize, usize) {
-        let reader = CountingReader { view: self.engine.view(), seeks: Cell::new(0), rows: Cell::new(0) };
+        let reader = CountingReader::new(&self.engine);
         let result = self.kv.query(&reader, Query::Scan { scan, now_ms }).expect("MemEngine is infallible");
         (result, reader.seeks.get(), reader.rows.get())
     }

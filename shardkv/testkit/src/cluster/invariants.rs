@@ -135,7 +135,7 @@ pub fn check(replica: &Replica) {
     let view = replica.engine.view();
     let reopened = ShardKv::open(&replica.options, &view).expect("the stored rows are valid");
     assert_eq!(reopened, replica.kv, "the reopened state differs from the state in memory");
-    let QueryResult::Status(status) = replica.query(Query::Status) else { panic!("expected a status") };
+    let status = replica.status();
     for shard in &status.shards {
         let key = RowKey::Shard { shard: ShardId(shard.shard) }.encode();
         let state = view.get(&key).expect("MemEngine is infallible").expect("a present shard has a row");
@@ -223,9 +223,8 @@ pub fn frozen_rows(replica: &Replica) -> Vec<(Bytes, Bytes)> {
 
 /// Checks that one command did not decrease a config number or a write counter.
 pub fn check_step(before: &ShardKv, after: &ShardKv) {
-    let (QueryResult::Status(old), QueryResult::Status(new)) = (status(before), status(after)) else {
-        panic!("expected a status")
-    };
+    let old = status(before);
+    let new = status(after);
     assert!(
         old.config <= new.config && new.config <= old.config + 1,
         "the config must advance by at most one"
@@ -256,7 +255,10 @@ pub fn check_step(before: &ShardKv, after: &ShardKv) {
     }
 }
 
-fn status(kv: &ShardKv) -> QueryResult {
+pub(super) fn status(kv: &ShardKv) -> GroupStatus {
     let empty = flotilla_types::MemEngine::default();
-    kv.query(&empty.view(), Query::Status).expect("a status reads no rows")
+    match kv.query(&empty.view(), Query::Status).expect("a status reads no rows") {
+        QueryResult::Status(status) => status,
+        other => panic!("expected a status: {other:?}"),
+    }
 }

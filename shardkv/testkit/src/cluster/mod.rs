@@ -12,7 +12,8 @@ use flotilla_shardctrler_testkit::recording::Recording;
 use flotilla_shardkv::api::command::{Kind, MoveId, Seal, Tick, Write};
 use flotilla_shardkv::api::op::{self, Kind as OpKind, Op};
 use flotilla_shardkv::api::{
-    Chunk, Command, IdempotencyKey, LockMode, Query, QueryResult, Reply, Response, TransferReply, WriteId,
+    Chunk, Command, GroupStatus, IdempotencyKey, LockMode, Query, QueryResult, Reply, Response, ScanPage,
+    ScanQuery, TransferReply, WriteId,
 };
 use flotilla_shardkv::{Action, Options, Outcome, ShardKv};
 use flotilla_types::{
@@ -105,6 +106,18 @@ impl Replica {
 
     pub fn query(&self, query: Query) -> QueryResult {
         self.kv.query(&self.engine.view(), query).expect("MemEngine is infallible")
+    }
+
+    pub fn status(&self) -> GroupStatus {
+        invariants::status(&self.kv)
+    }
+
+    /// Returns one page of a scan. Panics if the scan is refused or has to wait.
+    pub fn page(&self, scan: ScanQuery, now_ms: u64) -> ScanPage {
+        match self.query(Query::Scan { scan, now_ms }) {
+            QueryResult::Page(page) => page,
+            other => panic!("expected a page: {other:?}"),
+        }
     }
 
     pub fn digest(&self) -> u64 {
@@ -308,15 +321,7 @@ impl TestCluster {
     pub fn write_at(&mut self, gid: GroupId, key: &[u8], id: WriteId, op: OpKind, now_ms: u64) -> Reply {
         let shard = shard_of_key(key, self.shards).get();
         let idempotency_key = self.next_idempotency_key.take();
-        let write = Write {
-            shard,
-            id: Some(id),
-            op: Some(Op { kind: Some(op) }),
-            now_ms,
-            idempotency_key,
-            commit: None,
-            account: self.account,
-        };
+        let write = Write { idempotency_key, account: self.account, ..write_of(shard, id, op, now_ms) };
         self.group(gid).expect("the group exists").commit(Kind::Write(write))
     }
 
@@ -426,6 +431,11 @@ impl TestCluster {
 
 /// The clock of a new [`TestCluster`].
 pub const START_MS: u64 = 1_000_000;
+
+/// Returns a write without an idempotency key or an account, with `now_ms` as the leader's clock.
+pub fn write_of(shard: u32, id: WriteId, op: OpKind, now_ms: u64) -> Write {
+    Write { shard, id: Some(id), op: Some(Op { kind: Some(op) }), now_ms, ..Write::default() }
+}
 
 // Shorthands for building operations.
 

@@ -377,9 +377,7 @@ impl ScheduleRunner {
             assert_eq!(scan(self.group(gid.get()), shard, now_ms), expected, "shard {shard}");
         }
         for group in &mut self.cluster.groups {
-            let QueryResult::Status(status) = group.leader.query(Query::Status) else {
-                panic!("expected a status")
-            };
+            let status = group.leader.status();
             assert_eq!(
                 (status.settled, status.pending_source_gcs),
                 (last.num, 0),
@@ -486,8 +484,7 @@ fn scan(group: &Group, shard: ShardId, now_ms: u64) -> Vec<(Vec<u8>, Vec<u8>, u6
     let mut start = Bytes::new();
     loop {
         let scan = ScanQuery { shards: vec![shard], start, rows_max: 2, ..ScanQuery::default() };
-        let query = Query::Scan { scan, now_ms };
-        let QueryResult::Page(page) = group.leader.query(query) else { panic!("expected a page") };
+        let page = group.leader.page(scan, now_ms);
         rows.extend(page.rows.iter().map(|row| (row.key.to_vec(), row.value.to_vec(), row.version)));
         match page.next {
             Some(next) => start = next,

@@ -21,8 +21,6 @@ pub enum Command {
         #[arg(key)]
         delta_rounds_max: Option<u32>,
         #[arg(key)]
-        expire_keys_max: Option<usize>,
-        #[arg(key)]
         seal_threshold_bytes: Option<u64>,
     },
     /// Publishes a config at the controller: its number, then the owner of each shard.

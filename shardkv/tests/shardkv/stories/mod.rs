@@ -13,9 +13,9 @@ use std::error::Error;
 use std::fmt::Write as _;
 
 use commands::Command;
-use flotilla_shardkv::api::command::{Kind, MoveId, Seal, Tick, Write};
+use flotilla_shardkv::api::command::{Kind, MoveId, Seal, Tick};
 use flotilla_shardkv::api::freeze::{ExpireFreeze, Freeze, RenewFreeze, Thaw};
-use flotilla_shardkv::api::op::{Expected, Kind as OpKind, Op};
+use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
 use flotilla_shardkv::api::{
     Query, QueryResult, RowKind, ScanQuery, ShardPhase, TransferCursor, TransferPhase, TransferReply, WriteId,
 };
@@ -51,7 +51,6 @@ impl goldenscript::Runner for StoryRunner {
                 session_rows_max,
                 session_window_ms,
                 delta_rounds_max,
-                expire_keys_max,
                 seal_threshold_bytes,
             } => {
                 let mut options =
@@ -61,7 +60,6 @@ impl goldenscript::Runner for StoryRunner {
                 limits.session_window_ms = session_window_ms.unwrap_or(limits.session_window_ms);
                 limits.delta_rounds_max = delta_rounds_max.unwrap_or(limits.delta_rounds_max);
                 limits.seal_threshold_bytes = seal_threshold_bytes.unwrap_or(limits.seal_threshold_bytes);
-                limits.expire_keys_max = expire_keys_max.unwrap_or(limits.expire_keys_max);
                 self.cluster.groups.push(Group::new(options));
             }
             Command::Config(num, owners) => {
@@ -172,9 +170,8 @@ impl StoryRunner {
         let id = id.as_deref().map(|text| parse_id(text, self.cluster.now_ms)).transpose()?;
         let id = id.unwrap_or_else(|| self.cluster.fresh_id());
         let shard = flotilla_types::shard_of_key(key.as_bytes(), self.cluster.shards).get();
-        let op = Op { kind: Some(cluster::put(key.as_bytes(), value.as_bytes(), 0)) };
-        let write =
-            Write { shard, id: Some(id), op: Some(op), now_ms: self.cluster.now_ms, ..Write::default() };
+        let op = cluster::put(key.as_bytes(), value.as_bytes(), 0);
+        let write = cluster::write_of(shard, id, op, self.cluster.now_ms);
         Ok(match self.group(gid)?.leader.query(Query::PrecheckWrite(write)) {
             QueryResult::NoRefusal => "not refused\n".to_owned(),
             QueryResult::Reply(reply) => format!("{}\n", show::reply(&reply)),
@@ -275,9 +272,7 @@ impl StoryRunner {
     }
 
     fn status(&mut self, gid: GroupId) -> Result<String, Box<dyn Error>> {
-        let QueryResult::Status(status) = self.group(gid)?.leader.query(Query::Status) else {
-            return Err("expected a status".into());
-        };
+        let status = self.group(gid)?.leader.status();
         let mut out = format!(
             "config {} settled {} pending_source_gcs {}\n",
             status.config, status.settled, status.pending_source_gcs

@@ -258,10 +258,8 @@ fn renewal_after_a_thaw_finds_its_key_whatever_came_first() {
     assert_eq!(fixture.value(A), "v");
     assert_eq!(fixture.write(get(A)).ttl_ms, 600);
     let scan = ScanQuery { shards: vec![ShardId(0)], ..ScanQuery::default() };
-    let query = Query::Scan { scan, now_ms: fixture.cluster.now_ms };
-    assert!(
-        matches!(fixture.serving(0).leader.query(query), QueryResult::Page(page) if page.rows.len() == 3)
-    );
+    let now_ms = fixture.cluster.now_ms;
+    assert_eq!(fixture.serving(0).leader.page(scan, now_ms).rows.len(), 3);
     let exists = txn(vec![compare(A, Condition::Exists(true))], Vec::new(), Vec::new());
     assert!(fixture.vote(exists).evaluation.compares_hold);
 

@@ -106,9 +106,7 @@ impl Fixture {
     }
 
     fn status(&mut self, shard: u32) -> ShardStatus {
-        let QueryResult::Status(status) = self.serving(shard).leader.query(Query::Status) else {
-            panic!("expected a status")
-        };
+        let status = self.serving(shard).leader.status();
         status.shards.into_iter().find(|status| status.shard == shard).expect("the group has the shard")
     }
 
