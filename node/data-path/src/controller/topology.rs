@@ -2,8 +2,8 @@
 //!
 //! The cache only accepts higher config numbers and revisions of the node's own bootstrap, so the source of
 //! an update does not matter. It is saved to a file, so that a restarted node finds its peers before any
-//! controller replies. The file is not fsynced, but it has a checksum, because its contents decide which
-//! replicas are opened and which are removed.
+//! controller replies. The file is fsynced only for a new cluster version, which decides the releases that
+//! may start on it. It has a checksum, because its contents decide which replicas are opened and removed.
 //!
 //! The access rules have their own revision and their own file, which is fsynced. A node that knows no rules
 //! cannot tell old ones from new ones, so it takes its first rules only from the controller's leader.
@@ -14,9 +14,9 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use flotilla_proto::bootstrap_v1::Plan;
 use flotilla_proto::ctrl_v1::{AccessRules, Registry, ShardConfig, WatchConfigResponse};
-use flotilla_raft_store::{Disk, OpenMode, Store, blocking};
+use flotilla_raft_store::{Disk, OpenMode, Store, blocking, write_durably};
 use flotilla_server::auth::Access;
-use flotilla_types::cluster_version::SupportedVersions;
+use flotilla_types::cluster_version::{NONE, SupportedVersions};
 use flotilla_types::{DiskId, NodeId};
 use parking_lot::Mutex;
 use prost::Message;
@@ -192,11 +192,14 @@ impl Topology {
             warn!(%error, "ignoring a topology update");
             return false;
         }
+        let mut is_finalized = false;
         let changed = self.sender.send_if_modified(|cached| {
             let config = config.filter(|new| is_newer_config(&cached.config, new));
             let registry = registry.filter(|new| new.revision > cached.registry.revision);
             let is_newer = config.is_some() || registry.is_some();
             if let Some(config) = config {
+                let version = cached.config.cluster_version;
+                is_finalized = version != NONE && config.cluster_version > version;
                 cached.config = Arc::new(config);
             }
             if let Some(registry) = registry {
@@ -206,7 +209,7 @@ impl Topology {
             }
             is_newer
         });
-        if changed && let Err(error) = blocking(|| self.save()) {
+        if changed && let Err(error) = blocking(|| self.save(is_finalized)) {
             warn!(
                 file = %self.file.display(),
                 %error,
@@ -267,7 +270,7 @@ impl Topology {
         self.current().access_revision().filter(|_| *self.access_file_state.lock() != FileState::Outdated)
     }
 
-    fn save(&self) -> std::io::Result<()> {
+    fn save(&self, is_durable: bool) -> std::io::Result<()> {
         // Serialize saves: they share one temporary file, and the last one must write the newest topology.
         let _guard = self.save_lock.lock();
         let cached = self.current();
@@ -276,8 +279,11 @@ impl Topology {
             registry: Some((*cached.registry).clone()),
             registry_delta: None,
         };
-        let temporary = self.file.with_extension("new");
         let files = self.disk.files();
+        if is_durable {
+            return write_durably(files, &self.file, &encode(&message));
+        }
+        let temporary = self.file.with_extension("new");
         files.open(&temporary, OpenMode::Create)?.write_all_at(&encode(&message), 0)?;
         files.rename(&temporary, &self.file)
     }

@@ -103,6 +103,7 @@ fn finalized_cluster_has_no_entry_of_the_earlier_version_to_replay() {
         }
         for node in 1..=4 {
             restart_as(&world, node, NEXT).await;
+            assert!(world.host(node).is_running(), "node {node}: {:?}", world.host(node).exit_result());
         }
         // A new replica applies the whole log, unless its start is purged.
         for gid in [GroupId::CONTROLLER, GroupId(1)] {
