@@ -1,5 +1,5 @@
 # Attaches the downloads to a draft release, which a maintainer then publishes.
-# The two make targets have been run by hand. This workflow itself has never run.
+# This workflow has never run. wiki/Qualification.md says whether its two make targets have.
 name: Release
 
 on:
