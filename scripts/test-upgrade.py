@@ -24,6 +24,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import flotilla
 import redis
+from redis.exceptions import ClusterDownError, ExecAbortError, TryAgainError
 
 OLD, NEW = sys.argv[1:3]
 DIR = pathlib.Path(tempfile.mkdtemp(prefix="flotilla-upgrade-"))
@@ -128,7 +129,8 @@ def use_python(cluster, stop):
             events = (event for batch in watch for event in batch.events)
             while not stop.wait(0.05):
                 number = next(numbers)
-                client.txn(then=[flotilla.op.append("python", f"{number} "), flotilla.op.put("python-event", str(number))])
+                event = flotilla.op.put("python-event", str(number))
+                client.txn(then=[flotilla.op.append("python", f"{number} "), event])
                 acknowledged["python"].append(number)
                 assert int(next(events).value) == number
 
@@ -137,11 +139,14 @@ def use_redis(cluster, stop):
     clients = itertools.cycle([cluster.redis(node) for node in cluster.nodes])
     while not stop.wait(0.02):
         number = next(numbers)
-        # The node may be restarting.
-        with contextlib.suppress(redis.ConnectionError, redis.exceptions.ClusterDownError, redis.exceptions.TryAgainError):
+        try:
             multi = next(clients).pipeline().rpush("list", number).hset("hash", number, "x" * 100).sadd("set", number)
             multi.zadd("sorted", {number: number}).xadd("stream", {"number": number}).execute()
             acknowledged["redis"].append(number)
+        except (redis.ConnectionError, ClusterDownError, TryAgainError):
+            pass  # The node may be restarting.
+        except ExecAbortError as error:
+            assert "CLUSTERDOWN this node is shutting down" in str(error), error
 
 
 @contextlib.contextmanager
