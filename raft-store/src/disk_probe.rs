@@ -47,7 +47,7 @@ fn run(monitor: &Weak<ProgressMonitor>, metrics: &StoreMetrics, dirs: &[PathBuf]
         let started = Instant::now();
         *monitor.probe.lock() = Some((number, started));
         for (index, slot) in files.iter_mut().enumerate() {
-            // A disk that was full at the start may have room by now.
+            // A disk that was full at the start may have free space by now.
             *slot = slot.take().or_else(|| open(&dirs[index]));
             let Some(file) = slot else { continue };
             drop(file.write_all_at(&number.to_le_bytes(), 0).and_then(|()| file.sync()));

@@ -2,7 +2,7 @@
 //!
 //! It is a field of every [config](crate::ShardConfig), so the replicas of a group switch at the same log
 //! index. Only `flotilla ctl finalize` raises it. Until then, a new build must behave like its predecessor.
-//! Each replica then takes a snapshot and purges the entries of the earlier version, so a release never
+//! Afterwards, each replica takes a snapshot and purges the earlier version's entries, so a release never
 //! applies entries that are older than its predecessor's. `CONTRIBUTING.md` has the rules.
 
 use crate::EngineError;

@@ -1,7 +1,7 @@
 # wiki/Deploy.md shows how to install, upgrade and resize a cluster with this chart.
 
 image:
-  # No image is published. Run `make image` and push the result to your registry.
+  # No registry has the image. Push a release's, or that of `make image`, to yours.
   repository: flotilla
   # The default is the chart's appVersion.
   tag: ""
