@@ -19,6 +19,11 @@ pub const SECOND: u32 = 2;
 /// The cluster versions of this build: the previous release's and its own.
 pub const SUPPORTED: SupportedVersions = SupportedVersions { min: FIRST, max: SECOND };
 
+/// Returns whether a change of the cluster version is that of `finalize`, and not a first config.
+pub fn is_finalization(before: u32, after: u32) -> bool {
+    before != NONE && after > before
+}
+
 /// The cluster versions at which a build can be a member of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SupportedVersions {

@@ -35,7 +35,7 @@ impl EngineError {
         Self { context: context.into(), source: None }
     }
 
-    /// Returns whether the data is intact, but only a later release can use it.
+    /// Returns whether the data is intact, but only another release can use it.
     pub fn needs_upgrade(&self) -> bool {
         self.source.as_ref().is_some_and(|source| source.is::<Unsupported>())
     }

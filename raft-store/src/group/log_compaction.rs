@@ -265,8 +265,9 @@ mod tests {
     use flotilla_env::Environment;
     use flotilla_types::{ClusterId, ConfigNum, GroupId, MemberId, NodeId};
 
+    use super::PurgeOutcome;
     use crate::state::dir::TEMP_PREFIX;
-    use crate::test_machine::{FILL, PUT, TestKv, command};
+    use crate::test_machine::{FILL, FINALIZE, PUT, TestKv, command};
     use crate::{Group, GroupLimits, GroupOptions, Peer, ReplicaId, Store, StoreOptions};
 
     async fn eventually(what: &str, condition: impl Fn() -> bool) {
@@ -352,6 +353,25 @@ mod tests {
         };
         tokio::join!(group.snapshot_now(), resume).0.expect("the replica is running");
         assert!(group.status().snapshot >= applied, "{:?}", group.status());
+        group.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[allow(
+        clippy::await_holding_lock,
+        reason = "only the snapshot build waits for the lock, and it runs on its own thread"
+    )]
+    async fn earlier_cluster_version_is_purged_even_if_the_snapshot_is_late() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let group = single_member_group(dir.path(), MemberId(1), GroupLimits::default()).await;
+        let last = group.inner.replica.snapshot.lock();
+        start_paused_build(&group).await;
+        group.propose(command(FINALIZE, "", "")).await.expect("a write");
+        let finalized_at = Some(*group.inner.replica.applied_next.borrow() - 1);
+        assert!(group.log_compactor().purge().await == PurgeOutcome::Deferred);
+        drop(last);
+        let purged = || group.inner.log.bounds().purged.map(|id| id.index);
+        eventually("the earlier version is purged", || purged() == finalized_at).await;
         group.shutdown().await;
     }
 

@@ -486,7 +486,7 @@ impl<M: StateMachine> Group<M> {
         reason.ok().flatten().unwrap_or_else(|| "the replica's tasks have exited".to_owned())
     }
 
-    /// Returns whether the replica stopped at something from a later release. Its data is intact.
+    /// Returns whether the replica stopped at something from another release. Its data is intact.
     pub fn needs_upgrade(&self) -> bool {
         self.inner.replica.failure.borrow().as_ref().is_some_and(|it| it.kind == FailureKind::NeedsUpgrade)
     }

@@ -260,9 +260,7 @@ async fn stop_on_storage_failure<M: StateMachine>(raft: Raft, replica: Arc<Repli
     {
         let advice = match failure.kind {
             FailureKind::Diverged => "its data is kept; `flotilla status` has the next step",
-            FailureKind::NeedsUpgrade => {
-                "upgrade this node to the version that the other nodes run; its disk is intact"
-            }
+            FailureKind::NeedsUpgrade => "its data is intact, but needs the release that the reason names",
             FailureKind::Corrupt => {
                 "the replica's data is corrupt: it is replaced automatically after node-lost-after, or at \
                  once with `flotilla ctl remove-replica --force`; drain the node if its disk is bad"

@@ -193,7 +193,7 @@ impl<M: StateMachine> Replica<M> {
                     responses?
                 }
             };
-            if version != cluster_version::NONE && machine.cluster_version() > version {
+            if cluster_version::is_finalization(version, machine.cluster_version()) {
                 applied.finalized_at = Some(entry.log_id.index);
             }
             applied.last = Some(entry.log_id);

@@ -135,7 +135,7 @@ pub(crate) enum FailureKind {
     Corrupt,
     /// The committed log conflicts with a leader's.
     Diverged,
-    /// The data is intact, but only a later release can use it.
+    /// The data is intact, but only another release can use it.
     NeedsUpgrade,
     Other,
 }

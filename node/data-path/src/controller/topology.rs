@@ -16,7 +16,7 @@ use flotilla_proto::bootstrap_v1::Plan;
 use flotilla_proto::ctrl_v1::{AccessRules, Registry, ShardConfig, WatchConfigResponse};
 use flotilla_raft_store::{Disk, OpenMode, Store, blocking, write_durably};
 use flotilla_server::auth::Access;
-use flotilla_types::cluster_version::{NONE, SupportedVersions};
+use flotilla_types::cluster_version::{SupportedVersions, is_finalization};
 use flotilla_types::{DiskId, NodeId};
 use parking_lot::Mutex;
 use prost::Message;
@@ -198,8 +198,7 @@ impl Topology {
             let registry = registry.filter(|new| new.revision > cached.registry.revision);
             let is_newer = config.is_some() || registry.is_some();
             if let Some(config) = config {
-                let version = cached.config.cluster_version;
-                is_finalized = version != NONE && config.cluster_version > version;
+                is_finalized = is_finalization(cached.config.cluster_version, config.cluster_version);
                 cached.config = Arc::new(config);
             }
             if let Some(registry) = registry {
