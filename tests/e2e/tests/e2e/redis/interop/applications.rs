@@ -243,11 +243,17 @@ async fn count_lost_on_valkey(program: &str, stall: Option<Duration>) -> usize {
         jobs.advance(5000).await;
         if let Some(stall) = stall {
             link.hold_responses_after(0);
-            sleep(stall).await;
+            sleep(stall / 2).await;
+            // Only a job that still waits can be lost, and BullMQ's workers often have none left.
+            jobs.balancers[1].hold_requests_after(0);
+            sleep(stall / 2).await;
         }
         process.kill().await.expect("the primary runs");
         control.expect("REPLICAOF NO ONE", "+OK").await;
-        jobs.balancers.iter().for_each(|balancer| balancer.set_target(&replica));
+        for balancer in &jobs.balancers {
+            balancer.set_target(&replica);
+            balancer.heal();
+        }
         jobs.advance(5000).await;
     });
     jobs.count_lost(program, DEFAULT_OPTIONS, faults).await
