@@ -273,7 +273,10 @@ impl Inspection {
                      so they are not lost; run it where it can reach all nodes"
                 )));
             }
-            (None, Some((_, best))) => has_majority(best),
+            (None, Some((_, best))) => {
+                let logs: Vec<_> = logs.iter().map(|(_, log)| *log).collect();
+                has_majority(best) && can_elect_leader(&logs, &available)
+            }
             // A new group that has all of its nodes is about to start.
             (None, None) => !record.initialised && listed().all(|replica| is_available(&replica)),
         };
@@ -338,5 +341,45 @@ impl Inspection {
         let member = plan.recovery.first_new_member - 1;
         let rebuilt = host.map(|host| Replica { node: host.node, member, disk: host.disk });
         controller.survivor = controller.survivor.or(rebuilt);
+    }
+}
+
+/// Returns whether one of the replicas with these `logs` can get the votes of enough `available` members.
+///
+/// A majority is not always enough. If a leader is lost during a membership change, its last entries may have
+/// reached only a learner. That one does not campaign, and refuses its vote to a candidate that needs it.
+fn can_elect_leader(logs: &[&InspectedReplica], available: &BTreeSet<u64>) -> bool {
+    let last = |log: &InspectedReplica| (log.last_term, log.last_index);
+    logs.iter().any(|candidate| {
+        let is_ahead = |member| logs.iter().any(|log| log.member == member && last(log) > last(candidate));
+        let grants = |member: &&u64| available.contains(member) && !is_ahead(**member);
+        let sets = || candidate.voters.iter().map(|set| &set.members);
+        sets().any(|set| set.contains(&candidate.member))
+            && sets().all(|set| 2 * set.iter().filter(grants).count() > set.len())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_proto::recovery_v1::VoterSet;
+
+    use super::*;
+
+    fn log(member: u64, last_term: u64, last_index: u64, sets: &[[u64; 3]]) -> InspectedReplica {
+        let voters = sets.iter().map(|set| VoterSet { members: set.to_vec() }).collect();
+        InspectedReplica { member, last_term, last_index, voters, ..InspectedReplica::default() }
+    }
+
+    /// Member 4 is replacing member 1, and member 2 is lost.
+    #[test]
+    fn learner_with_the_best_log_prevents_an_election_only_if_its_vote_is_needed() {
+        let [old, new] = [[1, 2, 3], [2, 3, 4]];
+        let available = [1, 3, 4].into();
+        let first = log(1, 2, 169, &[old]);
+        let [uniform, joint] = [log(3, 3, 383, &[old]), log(3, 3, 386, &[old, new])];
+        let [behind, ahead] = [log(4, 3, 383, &[old]), log(4, 4, 384, &[old])];
+        assert!(can_elect_leader(&[&first, &uniform, &ahead], &available));
+        assert!(can_elect_leader(&[&first, &joint, &behind], &available));
+        assert!(!can_elect_leader(&[&first, &joint, &ahead], &available));
     }
 }
