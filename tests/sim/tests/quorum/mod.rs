@@ -6,12 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientError, ClientOptions};
+use flotilla_node::recovery::Operator;
 use flotilla_proto::kv_v1::ReplicaStatus;
 use flotilla_sim::host::Crash;
 use flotilla_sim::net::address;
+use flotilla_sim::observe;
 use flotilla_sim::world::World;
+use flotilla_types::GroupId;
 use futures::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::scripted;
 
@@ -199,5 +202,41 @@ fn ttl_under_clock_skew_names_the_clock() {
         let written = client.put_with_ttl("key", "new", Duration::from_secs(60)).await;
         let error = written.expect_err("the leader's clock is wrong").to_string();
         assert!(error.contains("clock skew") && error.contains("NTP"), "{error}");
+    });
+}
+
+/// Node 1 is replacing node 6. Only the first leader has the joint membership, so it needs the learner's vote,
+/// and the learner alone has an entry of the second leader.
+#[test]
+fn majority_that_cannot_elect_a_leader_after_a_replica_change_is_recovered() {
+    scripted::with_cluster(scripted::plan(6, 1, vec![(1, vec![4, 5, 6])]), async |world, client| {
+        scripted::place_leader(&world, &client, 1, 4).await;
+        let replica = |node| world.host(node).with_node(|it| it.replicas().shard_group(GroupId(1))).flatten();
+        let term = |node| replica(node)?.last_log_id().map(|(term, _)| term);
+        let first = scripted::leader_replica(&world, 1);
+        client.admin().change_replicas(GroupId(1), 1, 6).await.expect("a change");
+        scripted::wait_until("the learner has the log", || term(1)).await;
+        world.net.block(4, 6);
+        client.put("key", "value").await.expect("a write");
+
+        scripted::separate(&world, &[4], &[1, 5, 6]);
+        let members = first.members();
+        let all = members.voters.iter().chain(&members.learners);
+        let voters = all.filter(|(_, peer)| peer.node.get() != 6).map(|(member, _)| *member).collect();
+        drop(timeout(Duration::from_millis(100), first.change_members(voters)).await);
+        let is_elected = || replica(5)?.is_leader().then_some(());
+        scripted::poll_every(Duration::from_millis(1), "node 5 is elected", is_elected).await;
+        world.net.block(5, 6);
+        scripted::wait_until("the learner has the new term", || (term(1) > term(4)).then_some(())).await;
+        world.crash(5, Crash::PowerCut);
+        world.net.heal_all();
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(observe::leader(&world, 1), None);
+
+        let operator = Operator::new(world.client_env(2), vec![address(1)]);
+        let plan = operator.plan(&[5].into(), None).await.expect("a plan");
+        operator.begin(&plan, Instant::now() + scripted::WAIT_TIMEOUT).await.expect("a recovery");
+        let found = client.with_timeout(scripted::WAIT_TIMEOUT).get("key").await.expect("a read");
+        assert_eq!(found.expect("the key").value, "value");
     });
 }
