@@ -71,14 +71,16 @@ impl LockWaiter {
     /// [`ClientError::LockHeld`] at the end of the wait, and otherwise the same as [`Client::get`].
     pub async fn poll(&self, client: &Client) -> Result<Option<LockTurn>, ClientError> {
         let get = Op { kind: Some(Kind::Get(Get { key: self.key.clone(), any_type: false })) };
-        let Polled { found, is_turn, is_last } = if client.config().cluster_version >= cluster_version::SECOND
-        {
+        let Polled { found, is_turn, is_last } = if has_poll_lock(client.context()) {
             let options = CallOptions {
                 attempt_timeout: ATTEMPT_TIMEOUT + self.poll_time(),
                 ..client.call_options(client.validate_and_route(&get)?, client.deadline() + self.poll_time())
             };
             let call = PollLockCall { waiter: self, account: client.account };
-            Box::pin(call_with_retry(client.context(), &call, options)).await?
+            let Some(polled) = Box::pin(call_with_retry(client.context(), &call, options)).await? else {
+                return Ok(None);
+            };
+            polled
         } else {
             let mut found = client.execute(get).await?;
             // Each of a gateway's waiters would otherwise keep a large value during its delay.
@@ -147,6 +149,10 @@ pub(crate) fn check_holder(holder: &str, bytes_max: usize) -> Result<(), ClientE
     Err(ClientError::Invalid(format!("the lock's holder has {} bytes: use 1 to {bytes_max}", holder.len())))
 }
 
+fn has_poll_lock(context: &ClientContext) -> bool {
+    context.topology.view().config.cluster_version >= cluster_version::SECOND
+}
+
 /// The result of one poll.
 struct Polled {
     /// The reply to a get of the key.
@@ -162,7 +168,8 @@ struct PollLockCall<'a> {
 }
 
 impl RetryableRequest for PollLockCall<'_> {
-    type Response = Polled;
+    /// `None` if a cutover has moved the call to a cluster without `PollLock`.
+    type Response = Option<Polled>;
 
     fn describe(&self) -> String {
         format!("locking \"{}\"", display_key(&self.waiter.key))
@@ -172,7 +179,14 @@ impl RetryableRequest for PollLockCall<'_> {
         Some(&self.waiter.key)
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<Polled> {
+    async fn attempt(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> AttemptOutcome<Self::Response> {
+        if !has_poll_lock(context) {
+            return AttemptOutcome::Done(None);
+        }
         let mut client = match context.connections.kv(&target.address) {
             Ok(client) => client,
             Err(failure) => return AttemptOutcome::Failed(failure),
@@ -189,7 +203,11 @@ impl RetryableRequest for PollLockCall<'_> {
         let call = client.poll_lock(context.connections.streaming_request(request));
         match long_poll_to_leader(context, target, wait.min(LOCK_POLL_TIME_MAX), Box::pin(call)).await {
             Ok(PollLockResponse { reply, is_turn }) if reply.is_outcome() => {
-                AttemptOutcome::Done(Polled { found: reply, is_turn, is_last: wait <= LOCK_POLL_TIME_MAX })
+                AttemptOutcome::Done(Some(Polled {
+                    found: reply,
+                    is_turn,
+                    is_last: wait <= LOCK_POLL_TIME_MAX,
+                }))
             }
             Ok(PollLockResponse { reply, .. }) => classify_reply(reply).cast_refusal(),
             Err(failure) => AttemptOutcome::Failed(failure),

@@ -28,8 +28,8 @@ impl ShardKv {
 
     /// Returns the refusal for clients if the group is fenced.
     pub(crate) fn fenced_reply(&self) -> Option<Reply> {
-        let message = "this cluster is fenced by a cutover and serves no reads or writes; retry, and see \
-                       `flotilla status` for the cluster that replaces it";
+        let message = "this cluster is fenced by a cutover and serves no reads or writes; `flotilla status` \
+                       shows whether it will serve again, or which cluster replaces it";
         self.is_fenced().then(|| self.with_gid(Reply::refused(Code::Fenced, message)))
     }
 

@@ -8,6 +8,7 @@ use flotilla_admin::cutover::{self, Options};
 use flotilla_client::Admin;
 use flotilla_proto::format;
 use flotilla_proto::migration_v1::{Cutover, CutoverState};
+use flotilla_types::cluster_version::SECOND;
 use serde_json::json;
 
 use crate::credentials::CredentialFlags;
@@ -126,6 +127,11 @@ async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options:
         output::stderr_line(
             "if you interrupt this command, run it again; until its commit, a cutover cancels itself \
              within a minute",
+        );
+    }
+    if source.client().config().cluster_version < SECOND {
+        output::stderr_line(
+            "warning: clients will not follow this cutover, because the source has cluster version 1",
         );
     }
     let mut log = ProgressLog::default();

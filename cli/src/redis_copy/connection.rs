@@ -48,9 +48,19 @@ impl Connection {
         Ok((Self::open(&address, tls, &login, timeout).await?, has_database.then(|| login.db())))
     }
 
-    /// Connects to the first node of the cluster that answers on its Redis port.
+    /// Connects to the first node that answers on its Redis port. Like the client, it follows cutovers.
     pub async fn to_cluster(global: &GlobalArgs) -> Result<Self> {
-        let view = probe::cluster_view(global).await?;
+        let mut view = probe::cluster_view(global).await?;
+        while let Some(fence) = view.registry.fence.take().filter(|it| !it.endpoints.is_empty()) {
+            let fenced = view.registry.bootstrap;
+            view = probe::cluster_view(&global.with(&fence.endpoints, global.timeout)).await?;
+            ensure!(
+                view.cluster == fence.successor && view.registry.bootstrap != fenced,
+                "a cutover has replaced the cluster by {}, but another one answers at {}",
+                fence.successor,
+                fence.endpoints.join(",")
+            );
+        }
         let mut login = RedisConnectionInfo::default();
         if let Some(token) = global.credentials.token.as_ref().map(Token::secret) {
             login = login.set_password(token);

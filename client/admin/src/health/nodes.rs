@@ -187,7 +187,8 @@ fn certificate(node: u64, left_ms: u64) -> Option<Problem> {
 fn upgrade_not_finalized(view: &ClusterView) -> Option<Problem> {
     let current = view.config.as_ref()?.cluster_version;
     let supported = view.registry.nodes.iter().map(|record| record.cluster_version_max).min()?;
-    (supported > current).then(|| {
+    let cutover = view.backups.as_ref().and_then(|it| it.backups.as_ref()?.cutover.as_ref());
+    (supported > current && !cutover.is_some_and(|it| it.state().needs_fence())).then(|| {
         Problem::new(
             ProblemKind::UpgradeNotFinalized,
             format!("every node supports cluster version {supported}, but the cluster is still at {current}"),

@@ -7,7 +7,7 @@ use flotilla_proto::kv_v1::{
     DiskStatus, FreezeProof, GetStatusResponse, GroupStatus, IntentStatus, MemberStatus, MoveProgress,
     MoveStatus, NodeSetup, ReplicaStatus, ScrubStatus, ShardPhase, ShardStatus,
 };
-use flotilla_proto::migration_v1::{BackupSchedule, Backups, GetBackupsResponse, Job};
+use flotilla_proto::migration_v1::{BackupSchedule, Backups, Cutover, CutoverState, GetBackupsResponse, Job};
 
 use super::ProblemKind::*;
 use super::*;
@@ -621,8 +621,13 @@ fn finalize_is_suggested_only_once_every_node_is_upgraded() {
     let mut view = cluster(1);
     view.registry.nodes.iter_mut().for_each(|record| record.cluster_version_max = 2);
     assert!(expect(&view, &[(UpgradeNotFinalized, "cluster version 2")]).is_healthy());
+    let mut fenced = view.clone();
     view.registry.nodes[3].cluster_version_max = 1;
     expect(&view, &[]);
+
+    let cutover = Some(Cutover { state: CutoverState::Done.into(), ..Cutover::default() });
+    fenced.backups.get_or_insert_default().backups = Some(Backups { cutover, ..Backups::default() });
+    assert!(assess(&fenced).problems.iter().all(|problem| problem.kind != UpgradeNotFinalized));
 }
 
 #[test]

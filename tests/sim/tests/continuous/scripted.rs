@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_admin::cutover::{self, CutoverError};
-use flotilla_client::{Client, Code, ErrorKind};
+use flotilla_client::{Client, Code, ErrorKind, LockOptions};
 use flotilla_cloud_migration::CutoverState;
 use flotilla_node::NodeSettings;
 use flotilla_proto::restore_v1::RunRequest;
@@ -199,6 +199,21 @@ async fn standby_follows_a_source_with_another_cluster_version() {
         let refusal = source.client.get("key").await.err().map(|error| error.kind());
         assert_eq!(refusal, (releases[0] == PREVIOUS).then_some(ErrorKind::Refused(Code::Fenced)));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_waiter_follows_to_a_standby_of_the_previous_release() {
+    let (source, standby) = Box::pin(source_and_standby([SUPPORTED, PREVIOUS])).await;
+    let token = source.client.try_lock("lock", "first", 10 * TTL).await.unwrap();
+    let release = async {
+        cut_over(&source, &standby).await.unwrap();
+        sleep(TTL).await;
+        assert!(standby.client.unlock("lock", token).await.unwrap());
+    };
+    let wait = source.client.lock("lock", LockOptions { wait: Some(6 * TTL), ..LockOptions::default() });
+    let (second, ()) = tokio::join!(Box::pin(wait), Box::pin(release));
+    assert!(second.unwrap().token() > token);
+    assert_eq!(crate::scripted::messages(&standby.world, "PollLock"), 0);
 }
 
 pub async fn assert_cutover_keeps_a_write(source: &Cluster, standby: &Cluster) {

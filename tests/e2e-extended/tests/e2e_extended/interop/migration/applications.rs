@@ -52,6 +52,8 @@ pub struct Applications {
     script: Program,
     lock: Program,
     fencing_token: u64,
+    /// An export with the old addresses, which needs the Redis ports for the script's stream.
+    export: Command,
 }
 
 fn command(program: &Path) -> Command {
@@ -107,16 +109,18 @@ impl Applications {
         ];
         let arguments = ports.map(|port| port.to_string());
         let mut script = Program::spawn(python(&site).arg(SCRIPT).args(arguments).envs(variables.clone()));
+        let mut export = command(&binary::flotilla_path());
+        export.args(["--timeout=60s", "export", "-"]).envs(variables.clone()).stdout(Stdio::null());
         let work = "echo $FLOTILLA_FENCING_TOKEN; read line; echo done";
         let arguments = ["--timeout=60s", "lock", "locks/cli", "--", "sh", "-c", work];
         let mut lock = Program::spawn(command(&binary::flotilla_path()).args(arguments).envs(variables));
         let fencing_token = lock.read_line().await.parse().unwrap();
         script.read_line().await;
-        Self { _haproxy: haproxy, script, lock, fencing_token }
+        Self { _haproxy: haproxy, script, lock, fencing_token, export }
     }
 
     /// Checks that all of them have arrived at the cluster of `client`, with each of their writes once.
-    pub async fn finish(self, client: &Client) {
+    pub async fn finish(mut self, client: &Client) {
         let ledgers: BTreeMap<String, u64> = serde_json::from_str(&self.script.finish().await).unwrap();
         println!("writes by ledger: {ledgers:?}");
         assert_eq!(ledgers.len(), 4);
@@ -126,5 +130,6 @@ impl Applications {
         assert_eq!(client.read("locks/cli").await.unwrap().version, self.fencing_token);
         self.lock.finish().await;
         assert_eq!(client.read("locks/cli").await.unwrap().value, None);
+        assert!(self.export.status().await.unwrap().success());
     }
 }
