@@ -129,9 +129,10 @@ async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options:
              within a minute",
         );
     }
-    if source.client().config().cluster_version < SECOND {
+    if !global.json && source.client().config().cluster_version < SECOND {
         output::stderr_line(
-            "warning: clients will not follow this cutover, because the source has cluster version 1",
+            "warning: the source has cluster version 1, so clients will not follow; give them the \
+             addresses of the standby",
         );
     }
     let mut log = ProgressLog::default();

@@ -48,18 +48,17 @@ impl Connection {
         Ok((Self::open(&address, tls, &login, timeout).await?, has_database.then(|| login.db())))
     }
 
-    /// Connects to the first node that answers on its Redis port. Like the client, it follows cutovers.
+    /// Connects to the first node that answers on its Redis port. It follows the cutovers that are done.
     pub async fn to_cluster(global: &GlobalArgs) -> Result<Self> {
         let mut view = probe::cluster_view(global).await?;
+        let mut fenced = Vec::new();
         while let Some(fence) = view.registry.fence.take().filter(|it| !it.endpoints.is_empty()) {
-            let fenced = view.registry.bootstrap;
-            view = probe::cluster_view(&global.with(&fence.endpoints, global.timeout)).await?;
-            ensure!(
-                view.cluster == fence.successor && view.registry.bootstrap != fenced,
-                "a cutover has replaced the cluster by {}, but another one answers at {}",
-                fence.successor,
-                fence.endpoints.join(",")
-            );
+            fenced.push(view.registry.bootstrap);
+            let moved = format!("a cutover has moved the data to {}", fence.endpoints.join(","));
+            let successor = global.with(&fence.endpoints, global.timeout);
+            view = probe::cluster_view(&successor).await.context(moved.clone())?;
+            let is_successor = view.cluster == fence.successor && !fenced.contains(&view.registry.bootstrap);
+            ensure!(is_successor, "{moved}, but another cluster answers there");
         }
         let mut login = RedisConnectionInfo::default();
         if let Some(token) = global.credentials.token.as_ref().map(Token::secret) {

@@ -354,7 +354,10 @@ fn can_elect_leader(logs: &[&InspectedReplica], available: &BTreeSet<u64>) -> bo
         let is_ahead = |member| logs.iter().any(|log| log.member == member && last(log) > last(candidate));
         let grants = |member: &&u64| available.contains(member) && !is_ahead(**member);
         let sets = || candidate.voters.iter().map(|set| &set.members);
-        sets().any(|set| set.contains(&candidate.member))
+        // A voter campaigns until its removal is committed. A joint membership begins with the old set.
+        let old_sets = logs.iter().filter_map(|log| log.voters.first()).map(|set| &set.members);
+        !candidate.voters.is_empty()
+            && sets().chain(old_sets).any(|set| set.contains(&candidate.member))
             && sets().all(|set| 2 * set.iter().filter(grants).count() > set.len())
     })
 }
@@ -381,5 +384,7 @@ mod tests {
         assert!(can_elect_leader(&[&first, &uniform, &ahead], &available));
         assert!(can_elect_leader(&[&first, &joint, &behind], &available));
         assert!(!can_elect_leader(&[&first, &joint, &ahead], &available));
+        let [removed, added] = [log(1, 3, 387, &[new]), log(4, 3, 386, &[old, new])];
+        assert!(can_elect_leader(&[&removed, &joint, &added], &available));
     }
 }
