@@ -205,8 +205,8 @@ fn ttl_under_clock_skew_names_the_clock() {
     });
 }
 
-/// Node 1 is replacing node 6. Only the first leader has the joint membership, so it needs the learner's vote,
-/// and the learner alone has an entry of the second leader.
+/// Node 1 is replacing node 6. Only the first leader has the joint membership, so it needs the learner's
+/// vote, and the learner alone has an entry of the second leader.
 #[test]
 fn majority_that_cannot_elect_a_leader_after_a_replica_change_is_recovered() {
     scripted::with_cluster(scripted::plan(6, 1, vec![(1, vec![4, 5, 6])]), async |world, client| {
