@@ -1,6 +1,6 @@
 # `make up` and `make test` need only Rust, make, a C++ compiler and libclang, and do not need root.
 #
-# All targets share one build, the dev profile, except for `dist`, `bench`, `soak` and `test-large`.
+# All targets share one build, the dev profile, except for `dist`, `bench` and `soak`.
 # RocksDB is compiled once per host (scripts/rocksdb.sh). After any target, plain cargo uses that library too.
 #
 # CARGO_TARGET_DIR is honoured. CARGO_FLAGS (for example --locked) go to the cargo commands that compile.
@@ -118,7 +118,7 @@ test-long: bootstrap ## run the slow tests: larger models, a million keys, every
 		--test cli --test lab -- --ignored --skip two_gigabytes --test-threads 1
 
 test-large: bootstrap ## dump 2 GB under load to an S3 server and restore it (long)
-	@cargo test $(WORKSPACE) --release --test e2e_extended --test cli --test lab --test checker \
+	@cargo test $(WORKSPACE) --no-fail-fast --test e2e_extended --test checker \
 		-- two_gigabytes checks_million --ignored --nocapture --test-threads 1
 
 test-endurance: lab ## run an hour of chaos with all faults and all APIs, as root; run `make deps` first

@@ -8,7 +8,6 @@ use flotilla_admin::cutover::{self, Options};
 use flotilla_client::Admin;
 use flotilla_proto::format;
 use flotilla_proto::migration_v1::{Cutover, CutoverState};
-use flotilla_types::cluster_version::SECOND;
 use serde_json::json;
 
 use crate::credentials::CredentialFlags;
@@ -129,7 +128,7 @@ async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options:
              within a minute",
         );
     }
-    if !global.json && source.client().config().cluster_version < SECOND {
+    if !global.json && !cutover::clients_follow(source) {
         output::stderr_line(
             "warning: the source has cluster version 1, so clients will not follow; give them the \
              addresses of the standby",

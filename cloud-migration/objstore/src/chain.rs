@@ -170,8 +170,8 @@ impl Target {
         let Some(mut base) = self.base_at(limit_ms, (u64::MAX, 0)).await? else {
             let when = if at_ms.is_some() { " at or before that time" } else { "" };
             return Err(ObjstoreError::Invalid(format!(
-                "there is no restorable point{when}; a schedule with --continuous has one once its first \
-                 full backup is done, and `flotilla backup list URL` shows the times"
+                "there is no restorable point{when}; check that the URL is that of a schedule with \
+                 --continuous whose first full backup is done: `flotilla backup list URL` shows the times"
             )));
         };
         let mut found = self.search(base.chain, base.first, limit_ms).await?;

@@ -97,8 +97,8 @@ const LOAD_BALANCER_DELAY: Duration = Duration::from_secs(10);
 const FENCED_CLOSE_DELAY: Duration = Duration::from_secs(2);
 /// The delay of a later refusal, so that a client without a backoff does not reconnect in a busy loop.
 const FENCED_REFUSAL_DELAY: Duration = Duration::from_millis(250);
-const FENCED: &str = "CLUSTERDOWN this cluster is fenced by a cutover and runs no commands: retry, and see \
-                      `flotilla status` for the cluster that replaces it";
+const FENCED: &str = "CLUSTERDOWN this cluster is fenced by a cutover and runs no commands: retry until \
+                      it ends, or connect to the successor that `flotilla status` names";
 
 /// The Redis port of one node. Cheap to clone.
 #[derive(Clone)]

@@ -266,17 +266,21 @@ async fn read_source(source: &Admin) -> Result<GetBackupsResponse, CutoverError>
     Ok(response)
 }
 
+/// Returns whether `source` has a cluster version that lets it name its successor to its clients.
+pub fn clients_follow(source: &Admin) -> bool {
+    source.client().config().cluster_version >= SECOND
+}
+
 async fn read_facts(source: &Admin, standby: &Admin) -> Result<Facts, CutoverError> {
     // The standby is read first. If a concurrent command has opened it, the source then shows the commit.
     let restore = calls::get_backups(standby).await.map_err(CutoverError::Standby)?.restore;
     let response = read_source(source).await?;
-    let names_successor = source.client().config().cluster_version >= SECOND;
     Ok(Facts {
         source: source.client().cluster().to_string(),
         backups: response.backups.unwrap_or_default(),
         now_ms: response.now_ms,
         standby: standby.client().cluster().to_string(),
-        endpoints: if names_successor { standby.client().endpoints() } else { Vec::new() },
+        endpoints: if clients_follow(source) { standby.client().endpoints() } else { Vec::new() },
         restore: restore.unwrap_or_default(),
     })
 }

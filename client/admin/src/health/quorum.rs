@@ -164,6 +164,14 @@ impl Outage {
         let nodes = |nodes: &[u64]| format::nodes(nodes.iter().copied());
         let steps = match self.leaderless {
             Some(Leaderless::Electing) => return "wait a few seconds".to_owned(),
+            Some(Leaderless::Unexplained) if !self.unreachable.is_empty() => {
+                return format!(
+                    "start {} or repair the network, and read the logs of {}; if a host is lost for good, \
+                     and not just cut off from here, see wiki/Recovery.md",
+                    nodes(&self.unreachable),
+                    nodes(&self.running)
+                );
+            }
             Some(_) => {
                 return format!(
                     "check that {} can reach each other's peer addresses (`peer_address` in `flotilla status \

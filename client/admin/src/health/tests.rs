@@ -229,6 +229,14 @@ fn recovery_is_not_suggested_while_silent_nodes_may_have_a_quorum() {
 }
 
 #[test]
+fn majority_that_cannot_elect_without_a_lost_node_is_pointed_to_recovery() {
+    let mut view = cluster(0);
+    (1..=2).for_each(|id| lose_quorum(replica(&mut view, id, 0), &[3], 20_000));
+    kill(&mut view, &[3]);
+    expect(&view, &[(NoQuorum, "Recovery.md"), (NodeUnreachable, "node 3")]);
+}
+
+#[test]
 fn running_voters_without_a_leader_are_electing_only_at_first() {
     let cases: [(&[u64], u64, &str); 4] = [
         (&[], 1000, "nodes 1, 2, 3 are electing a leader"),

@@ -259,12 +259,7 @@ impl Inspection {
         let best = logs.iter().copied().filter(|(_, log)| log.last_index > 0);
         let best =
             best.max_by_key(|(replica, log)| (log.last_term, log.last_index, log.committed, !replica.node));
-        let is_majority = |members: &[u64]| {
-            2 * members.iter().filter(|member| available.contains(member)).count() > members.len()
-        };
-        let has_majority = |log: &InspectedReplica| {
-            !log.voters.is_empty() && log.voters.iter().all(|set| is_majority(&set.members))
-        };
+        let has_majority = |log: &InspectedReplica| is_quorum(log, |member| available.contains(&member));
         let has_quorum = match (logs.iter().find(|(_, log)| log.leads_quorum), best) {
             (Some((_, leader)), _) if has_majority(leader) => true,
             (Some((Replica { node, .. }, _)), _) => {
@@ -344,6 +339,12 @@ impl Inspection {
     }
 }
 
+/// Returns whether the members for which `counts` holds are a majority of each set of voters in `log`.
+fn is_quorum(log: &InspectedReplica, counts: impl Fn(u64) -> bool) -> bool {
+    let is_majority = |members: &[u64]| 2 * members.iter().filter(|it| counts(**it)).count() > members.len();
+    !log.voters.is_empty() && log.voters.iter().all(|set| is_majority(&set.members))
+}
+
 /// Returns whether one of the replicas with these `logs` can get the votes of enough `available` members.
 ///
 /// A majority is not always enough. If a leader is lost during a membership change, its last entries may have
@@ -352,13 +353,10 @@ fn can_elect_leader(logs: &[&InspectedReplica], available: &BTreeSet<u64>) -> bo
     let last = |log: &InspectedReplica| (log.last_term, log.last_index);
     logs.iter().any(|candidate| {
         let is_ahead = |member| logs.iter().any(|log| log.member == member && last(log) > last(candidate));
-        let grants = |member: &&u64| available.contains(member) && !is_ahead(**member);
-        let sets = || candidate.voters.iter().map(|set| &set.members);
         // A voter campaigns until its removal is committed. A joint membership begins with the old set.
-        let old_sets = logs.iter().filter_map(|log| log.voters.first()).map(|set| &set.members);
-        !candidate.voters.is_empty()
-            && sets().chain(old_sets).any(|set| set.contains(&candidate.member))
-            && sets().all(|set| 2 * set.iter().filter(grants).count() > set.len())
+        let old_sets = logs.iter().filter_map(|log| log.voters.first());
+        candidate.voters.iter().chain(old_sets).any(|set| set.members.contains(&candidate.member))
+            && is_quorum(candidate, |member| available.contains(&member) && !is_ahead(member))
     })
 }
 

@@ -46,7 +46,7 @@ fn checks_20k_operations_quickly() {
 
 /// The target is for two cores.
 #[test]
-#[ignore = "slow to generate, and needs a release build: make test-large"]
+#[ignore = "slow to generate: make test-large"]
 fn checks_million_operations_in_ten_seconds() {
     assert!(time_check(1_000_000) < Duration::from_secs(10));
 }
