@@ -88,6 +88,7 @@ pub use files::{
 };
 use flotilla_env::blocking;
 pub use flotilla_env::blocking::blocking;
+pub use group::disk_space::Growth;
 pub use group::force::ForcedMembership;
 pub use group::members::{LEADER_LAG_MAX, Members};
 pub use group::options::{GroupLimits, GroupOptions, RaftTimings};

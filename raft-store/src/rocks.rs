@@ -152,5 +152,6 @@ pub(crate) fn database_stats(db: &DB) -> DatabaseStats {
 
 /// Returns the total size of the database's SSTs and memtables.
 pub(crate) fn size_bytes(db: &DB) -> u64 {
-    property(db, "rocksdb.total-sst-files-size") + property(db, "rocksdb.cur-size-all-mem-tables")
+    // In the other order, both would miss a flush between them.
+    property(db, "rocksdb.cur-size-all-mem-tables") + property(db, "rocksdb.total-sst-files-size")
 }

@@ -55,6 +55,17 @@ const GROWTH_DIVISOR: u64 = 4;
 /// The shortest time between two stops of a replica whose compactions keep running out of space.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(20);
 
+/// Whether a replica may grow while a disk of its group is full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Growth {
+    /// It has not used up its allowance.
+    Allowed,
+    /// It has, but [`Group::reclaim_space`] is about to renew that by a compaction, and has the space for it.
+    AfterCompaction,
+    /// It has, and only deletes or more free space will help.
+    Refused,
+}
+
 /// The other members whose disk is under pressure, as of their latest replies, and since when.
 #[derive(Default)]
 pub(crate) struct PeerDisks(Mutex<BTreeMap<MemberId, (DiskPressure, Instant)>>);
@@ -101,7 +112,7 @@ impl DeadDataEstimator {
     }
 
     /// Records a compaction that began at the live size `live_before`, and during which `written` bytes were
-    /// appended to the log. It may have kept whatever was deleted or overwritten meanwhile.
+    /// written. It may have kept whatever was deleted or overwritten meanwhile.
     fn on_compacted(&mut self, stored: u64, live: u64, live_before: u64, written: u64) {
         self.live_bytes_max = live_before;
         if !self.has_shrunk(live) {
@@ -163,19 +174,15 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns whether this replica has grown by less than its allowance since a disk of the group became
     /// full. Call it only while one is. May block on the disk.
-    pub fn may_grow_on_full_disk(&self) -> bool {
-        let (stored, _) = self.stored_and_dead_bytes();
-        let growth = self.inner.dead_data.lock().growth_bytes(stored);
-        growth < self.growth_bytes_max()
-    }
-
-    /// Returns whether [`Group::reclaim_space`] is about to renew that allowance by a compaction, and has the
-    /// space for it. May block on the disk.
-    pub fn will_renew_growth(&self) -> bool {
+    pub fn growth_on_full_disk(&self) -> Growth {
+        // One measurement decides, because a compaction may end at any time.
         let (stored, dead) = self.stored_and_dead_bytes();
+        if self.inner.dead_data.lock().growth_bytes(stored) < self.growth_bytes_max() {
+            return Growth::Allowed;
+        }
         let needed = slice_needs_bytes(stored - dead).max(self.flush_bytes());
-        let report = self.store().space().report();
-        self.has_dead_growth() && report.is_none_or(|it| needed <= it.free_bytes + it.ballast_bytes)
+        let fits = self.store().space().report().is_none_or(|it| needed <= it.free_bytes + it.ballast_bytes);
+        if fits && self.has_dead_growth(stored, dead) { Growth::AfterCompaction } else { Growth::Refused }
     }
 
     fn growth_bytes_max(&self) -> u64 {
@@ -210,7 +217,7 @@ impl<M: StateMachine> Group<M> {
         let (stored, dead) = self.stored_and_dead_bytes();
         let is_busy =
             self.inner.log.take_recent_bytes() > QUIET_BYTES_MAX || self.machine().is_bulk_loading();
-        let has_grown = self.has_dead_growth();
+        let has_grown = self.has_dead_growth(stored, dead);
         if is_busy && pressure == DiskPressure::None && !has_grown {
             return Ok(false);
         }
@@ -239,12 +246,11 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Returns whether a disk of the group is full, and dead data takes half of the allowance for growth.
-    fn has_dead_growth(&self) -> bool {
+    fn has_dead_growth(&self, stored: u64, dead: u64) -> bool {
         if self.node_under_disk_pressure(DiskPressure::Full).is_none() {
             self.inner.dead_data.lock().stored_when_full = None;
             return false;
         }
-        let (stored, dead) = self.stored_and_dead_bytes();
         let growth = self.inner.dead_data.lock().growth_bytes(stored);
         growth.min(dead) > self.growth_bytes_max() / 2
     }
@@ -268,6 +274,8 @@ impl<M: StateMachine> Group<M> {
 
     async fn compact_slices(&self) -> Result<(), StoreError> {
         let live_before = self.machine().live_bytes();
+        let written_bytes = || self.inner.replica.view.read().db.engine.written_bytes();
+        let written_before = written_bytes();
         self.inner.log.take_recent_bytes();
         let needed_bytes = self.flush_bytes();
         if !self.store().space().can_write_with_ballast(needed_bytes) {
@@ -294,7 +302,9 @@ impl<M: StateMachine> Group<M> {
         }
         let (stored, _) = self.stored_and_dead_bytes();
         let live = self.machine().live_bytes();
-        let written = self.inner.log.take_recent_bytes();
+        // Only the log counts sideloaded SSTs. Only the engine sees that a small entry, such as a new TTL,
+        // has rewritten a large value.
+        let written = self.inner.log.take_recent_bytes().max(written_bytes().saturating_sub(written_before));
         self.inner.dead_data.lock().on_compacted(stored, live, live_before, written);
         Ok(())
     }
@@ -363,6 +373,27 @@ fn slice_needs_bytes(kept_bytes: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::GroupLimits;
+    use crate::group::log_compaction::tests::{eventually, single_member_group};
+    use crate::test_machine::{FILL, PUT, command};
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[allow(clippy::await_holding_lock, reason = "the snapshot build waits for the lock on its own thread")]
+    async fn what_a_small_entry_wrote_during_a_compaction_may_be_dead() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let group = single_member_group(dir.path(), MemberId(1), GroupLimits::default()).await;
+        group.propose(command(PUT, "a", "1")).await.expect("a write");
+        let paused = group.inner.replica.snapshot.lock();
+        let write = async {
+            eventually("the compaction has begun", || group.inner.log.appended_bytes() == 0).await;
+            group.propose(command(FILL, "b", vec![0; 4000])).await.expect("a write of 4 MB");
+            drop(paused);
+        };
+        tokio::join!(group.compact(), write).0.expect("a compaction");
+        let (stored, dead) = group.stored_and_dead_bytes();
+        assert!(dead > stored / 2, "{dead} of {stored} bytes");
+        group.shutdown().await;
+    }
 
     #[test]
     fn dead_data_is_found_although_the_rest_compresses_well() {

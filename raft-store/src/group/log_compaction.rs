@@ -259,7 +259,7 @@ impl LogCompactor {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::time::Duration;
 
     use flotilla_env::Environment;
@@ -270,7 +270,7 @@ mod tests {
     use crate::test_machine::{FILL, FINALIZE, PUT, TestKv, command};
     use crate::{Group, GroupLimits, GroupOptions, Peer, ReplicaId, Store, StoreOptions};
 
-    async fn eventually(what: &str, condition: impl Fn() -> bool) {
+    pub async fn eventually(what: &str, condition: impl Fn() -> bool) {
         let satisfied = async {
             while !condition() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -282,7 +282,7 @@ mod tests {
         );
     }
 
-    async fn single_member_group(
+    pub async fn single_member_group(
         dir: &std::path::Path,
         member: MemberId,
         limits: GroupLimits,

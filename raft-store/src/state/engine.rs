@@ -116,6 +116,11 @@ pub trait EngineHints: Engine {
     /// Compacts fully deleted `ranges` in the background if that frees enough space, then calls `on_freed`.
     fn compact_deleted(&self, _ranges: Vec<(Bytes, Bytes)>, _on_freed: Box<dyn Fn() + Send>) {}
 
+    /// Returns the size of the keys and values that [`Engine::write`] has put since the database was opened.
+    fn written_bytes(&self) -> u64 {
+        0
+    }
+
     /// Compacts a bounded part of the database in the background, beginning at key `start`. Resolves to the
     /// key at which to continue, or to `None` at the end. Closing the database makes it fail.
     fn compact_slice(&self, _start: Bytes) -> BoxFuture<'static, Result<Option<Bytes>, EngineError>> {

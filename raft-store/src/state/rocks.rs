@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -57,6 +57,8 @@ pub(crate) struct RocksDataEngine {
     sideload_dir: SideloadDir,
     /// Whether the state machine is bulk loading data that no client can read yet.
     bulk_loading: AtomicBool,
+    /// See [`EngineHints::written_bytes`].
+    written_bytes: AtomicU64,
     _open_files: OpenFilesShare,
 }
 
@@ -126,6 +128,7 @@ impl RocksDataEngine {
             shared: shared.clone(),
             sideload_dir,
             bulk_loading: AtomicBool::new(false),
+            written_bytes: AtomicU64::new(0),
             _open_files: open_files,
         }
     }
@@ -306,6 +309,11 @@ impl Engine for RocksDataEngine {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
+        let sizes = batch.ops.iter().map(|op| match op {
+            WriteOp::Put { key, value } => key.len() + value.len(),
+            WriteOp::Delete { .. } | WriteOp::DeleteRange { .. } => 0,
+        });
+        self.written_bytes.fetch_add(sizes.sum::<usize>() as u64, Ordering::Relaxed);
         // The cache holds only point writes, so a range delete goes directly to RocksDB, after all earlier
         // writes.
         if has_range_delete(&batch) {
@@ -359,7 +367,10 @@ impl DataEngine for RocksDataEngine {
     }
 
     fn size_bytes(&self) -> u64 {
-        let cache = self.cached_db.cache.read().active.bytes();
+        let cache = {
+            let cache = self.cached_db.cache.read();
+            cache.active.bytes() + cache.immutable.as_ref().map_or(0, |older| older.bytes())
+        };
         size_bytes(&self.cached_db.db) + cache as u64 + self.cached_db.ingest_queue.bytes()
     }
 
@@ -369,6 +380,10 @@ impl DataEngine for RocksDataEngine {
 }
 
 impl EngineHints for RocksDataEngine {
+    fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
+    }
+
     fn latest_reader(&self) -> Box<dyn Reader + '_> {
         Box::new(LatestReader(&self.cached_db))
     }

@@ -12,7 +12,7 @@
 //!
 //! Reads, deletes, expiry and the controller's commands are never refused. Writes that lead to a removal but
 //! take space first, such as a new TTL or the delivery of a stream's entry, are refused only once the replica
-//! has used up its [allowance](Group::may_grow_on_full_disk). If a compaction will renew that, as it does
+//! has used up its [allowance](Group::growth_on_full_disk). If a compaction will renew that, as it does
 //! after new TTLs, the refusal is `OVERLOADED`, so that clients retry.
 
 mod scrub;
@@ -26,7 +26,9 @@ use std::time::Duration;
 use flotilla_env::Spawner;
 use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_proto::kv_v1::{Code, CompactResponse, DiskStatus, Op, Reply, ShardPhase, Txn};
-use flotilla_raft_store::{DiskPressure, Group, LogCompaction, ReplicaId, Store, StoreError, blocking};
+use flotilla_raft_store::{
+    DiskPressure, Group, Growth, LogCompaction, ReplicaId, Store, StoreError, blocking,
+};
 use flotilla_shardkv::ShardKv;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use tokio::sync::{Mutex, Semaphore};
@@ -269,10 +271,11 @@ pub fn op_refusal(group: &Group<ShardKv>, disk_full: &Reply, shard: ShardId, op:
     if op.adds_data() {
         return Some(disk_full.clone());
     }
-    if !op.may_grow() || group.may_grow_on_full_disk() {
-        return None;
-    }
-    let code = if group.will_renew_growth() { Code::Overloaded } else { disk_full.code() };
+    let code = match op.may_grow().then(|| group.growth_on_full_disk())? {
+        Growth::Allowed => return None,
+        Growth::AfterCompaction => Code::Overloaded,
+        Growth::Refused => disk_full.code(),
+    };
     Some(Reply { code: code.into(), ..disk_full.clone() })
 }
 

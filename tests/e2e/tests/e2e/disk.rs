@@ -239,7 +239,7 @@ mod root {
 
     #[tokio::test]
     async fn full_disk_allows_ttls_for_all_keys_and_only_delays_an_import() {
-        // The new TTLs rewrite twice as much as the node may grow by, so they need compactions.
+        // The new TTLs rewrite four times as much as the node may grow by, so they need compactions.
         let builder = Cluster::single_node()
             .setting("disk_reserve_bytes", 32 * MIB)
             .setting("disk_free_bytes_min", 32 * MIB);
@@ -251,7 +251,7 @@ mod root {
         cluster.flotilla(&["ctl", "compact"]).await.expect(0, &[]);
         disk.leave_free(24 * MIB);
         load_until_refused(&cluster, &client).await;
-        for key in keys("key", 8) {
+        for key in keys("key", 8).chain(keys("key", 8)) {
             assert!(client.expire(key, Duration::from_secs(3600)).await.expect("a new TTL").is_some());
         }
 
