@@ -172,8 +172,8 @@ impl<M: StateMachine> Group<M> {
         short.find_map(|(member, _)| Some(members.voters.get(member).or(members.learners.get(member))?.node))
     }
 
-    /// Returns whether this replica has grown by less than its allowance since a disk of the group became
-    /// full. Call it only while one is. May block on the disk.
+    /// Compares this replica's growth since a disk of the group became full with its allowance. Call it only
+    /// while one is full. May block on the disk.
     pub fn growth_on_full_disk(&self) -> Growth {
         // One measurement decides, because a compaction may end at any time.
         let (stored, dead) = self.stored_and_dead_bytes();

@@ -367,6 +367,7 @@ impl DataEngine for RocksDataEngine {
     }
 
     fn size_bytes(&self) -> u64 {
+        // The cache is read before the database, so that a concurrent write-back is never missed.
         let cache = {
             let cache = self.cached_db.cache.read();
             cache.active.bytes() + cache.immutable.as_ref().map_or(0, |older| older.bytes())
