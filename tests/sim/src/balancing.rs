@@ -86,9 +86,11 @@ async fn read_hot_shards(world: Arc<World>, client: Client) {
     let rng = world.rng.fork("hot shards", 0);
     loop {
         let owners = client.config().shards.clone();
+        // After a cutover, the client is in another cluster than `world`, with its own number of shards.
+        let shards = owners.len() as u32;
         let gid = rng.one_of(&owners);
         let hot = (0..).zip(owners).filter(|(_, owner)| *owner == gid);
-        let tags: Vec<String> = hot.map(|(shard, _)| key_in_shard("hot-", shard, world.shards())).collect();
+        let tags: Vec<String> = hot.map(|(shard, _)| key_in_shard("hot-", shard, shards)).collect();
         let read = |tag| client.get_many((0..READ_KEYS).map(move |index| format!("{{{tag}}}{index}")));
         let started = Instant::now();
         while started.elapsed() < SHIFT_INTERVAL {

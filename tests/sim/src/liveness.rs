@@ -71,6 +71,7 @@ fn membership_mismatch(views: &[NodeView], record: &GroupRecord) -> Option<Strin
 
 /// Returns a key that starts with `prefix` and hashes to `shard`.
 pub fn key_in_shard(prefix: &str, shard: u32, shards: u32) -> String {
+    assert!(shard < shards, "a cluster with {shards} shards has no shard {shard}");
     let mut keys = (0..).map(|number| format!("{prefix}{number}"));
     let is_in_shard =
         |key: &String| flotilla_types::slot::shard_of_key(key.as_bytes(), shards).get() == shard;
