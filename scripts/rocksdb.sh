@@ -5,7 +5,7 @@
 #
 # The sources are those in the librocksdb-sys crate, and the definitions are those of its build script. That
 # script compiles each of the 343 files separately, and spends most of its time on their headers. This one
-# includes them into a few translation units (a unity build; see wiki/decisions/0004-build-profiles.md).
+# includes them into a few translation units (a unity build; see wiki/Decisions.md#build-profiles).
 # The library is kept under FLOTILLA_CACHE (default: ~/.cache/flotilla).
 
 set -euo pipefail

@@ -1,5 +1,5 @@
 # Attaches the downloads to a draft release, which a maintainer then publishes.
-# This workflow has never run, but its two make targets have (wiki/Qualification.md).
+# This workflow has never run, but its two make targets have.
 name: Release
 
 on:

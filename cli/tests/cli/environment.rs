@@ -11,6 +11,7 @@ use super::{
     CLOSED_ENDPOINT, EXIT_FAILURE, EXIT_UNREACHABLE, EXIT_USAGE, assert_fails, decode_output, flotilla,
 };
 
+/// Reported against another system: <https://github.com/etcd-io/etcd/issues/3319>.
 #[test]
 fn unknown_or_empty_environment_variable_is_named() {
     let run = |variables: &[(&str, &str)]| {
@@ -60,6 +61,7 @@ async fn exit_code_depends_on_the_kind_of_a_rejection_and_not_on_its_wording() {
     }
 }
 
+/// Reported against another system: <https://github.com/rethinkdb/rethinkdb/issues/2657>.
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_report_a_node_with_another_protocol_version() {
     // Like a newer node, this server refuses only requests that state their version.

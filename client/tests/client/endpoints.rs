@@ -106,6 +106,7 @@ async fn connect_to_other_cluster_is_rejected() {
     assert!(error.to_string().contains(&node.address), "{error}");
 }
 
+/// Reported against another system: <https://github.com/tikv/pd/pull/5281>.
 #[tokio::test]
 async fn endpoints_of_two_clusters_are_refused_unless_one_cluster_is_named() {
     let (cluster, node) = FakeCluster::single().await;

@@ -13,7 +13,7 @@
 //!
 //! An *event* is a line with the field `event`, which names a change that operators care about, such as
 //! `leader_elected`. Its message is a sentence that stands alone, because the dashboard shows nothing else.
-//! `wiki/Monitoring.md` lists the events. Each kind of event needs a call site of its own, because the rate
+//! `wiki/Events.md` lists the events. Each kind of event needs a call site of its own, because the rate
 //! limit applies to call sites.
 
 mod filter;

@@ -1,4 +1,4 @@
-//! The node's Prometheus metrics. `wiki/Metrics.md` lists them, and a test compares that list with the page.
+//! The node's Prometheus metrics. A test generates `wiki/Metrics.md` from their help texts.
 //!
 //! Components count their work in atomics of their own and know nothing of Prometheus. A scrape reads those,
 //! derives the gauges from the same report that `GetStatus` returns, and encodes both with

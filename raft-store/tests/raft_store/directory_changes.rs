@@ -23,6 +23,7 @@ async fn assert_stops_after(change: impl FnOnce(&Path), expected: &str) {
     node.stop().await;
 }
 
+/// Reported against another system: <https://github.com/etcd-io/etcd/issues/13521>.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_write_is_acknowledged_after_the_log_is_removed_or_replaced() {
     assert_stops_after(|dir| fs::remove_dir_all(dir.join("log")).expect("remove"), "was removed").await;
@@ -41,6 +42,7 @@ async fn no_write_is_acknowledged_after_the_log_is_removed_or_replaced() {
     assert_stops_after(remove_wal, "the WAL").await;
 }
 
+/// Reported against another system: <https://github.com/rancher/rke2/issues/384>.
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_and_values_are_stored_in_private_directories() {
     let mode = |path: &Path| path.metadata().expect("metadata").permissions().mode() & 0o777;

@@ -28,6 +28,7 @@ async fn reconcile_members(cluster: &Cluster) {
     }
 }
 
+/// Reported against another system: <https://github.com/etcd-io/etcd/issues/10166>.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_restored_from_old_disk_cannot_lead_and_catches_up() {
     let mut cluster = Cluster::start(3, GroupLimits::default()).await;

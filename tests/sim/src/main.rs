@@ -16,7 +16,7 @@ use flotilla_sim::run::{self, RunOutcome};
 use flotilla_sim::runner::{self, SeedProcess, SeedRunner, SeedSummary};
 use flotilla_sim::{fault_matrix, mutants, output, run_status, shrink};
 
-// The server uses jemalloc instead; see wiki/decisions/0018.
+// The server uses jemalloc instead; see wiki/Decisions.md#memory-allocators.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

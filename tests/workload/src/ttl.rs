@@ -2,7 +2,7 @@
 //!
 //! A TTL is measured in the shard's replicated time, which follows the clocks of its group's leaders and may
 //! be off by ten seconds. While a leader's clock is not trusted, replicated time stops and writes with a TTL
-//! are refused (see `wiki/decisions/0012-leader-clock-skew-check.md`).
+//! are refused (see `wiki/Decisions.md#leader-clocks`).
 //!
 //! The workload therefore uses two kinds of TTL. A value with a short TTL may disappear at any time, and a
 //! value with a long TTL must survive the run. The first kind has a marker suffix, so that the final reads

@@ -1,4 +1,4 @@
-# Prometheus alert rules for Flotilla. wiki/Monitoring.md describes them, and alerts_test.yml tests them.
+# Prometheus alert rules for Flotilla. wiki/Alerts.md is generated from them, and alerts_test.yml tests them.
 #
 # Each cluster must be one job, with "flotilla" in its name. A critical alert means that clients are affected
 # or data is at risk. A warning can wait for working hours. The `runbook` annotation gives the next step.

@@ -4,7 +4,7 @@
 //! again from its start after a wrong guess about a key, or when its commit conflicts. Its random
 //! numbers are the same in each run, so it asks for the same keys again.
 //!
-//! Scripts are untrusted. They run in Luau (wiki/decisions/0032), within these bounds:
+//! Scripts are untrusted. They run in Luau (`wiki/Decisions.md`), within these bounds:
 //!
 //! * [`source`] limits a script's size and compiles it. Bytecode from a client is never loaded.
 //! * `lua/sandbox.luau` builds the globals. They are read-only, so a run leaves nothing for the next one, and

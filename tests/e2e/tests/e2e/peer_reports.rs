@@ -1,5 +1,4 @@
 //! Failures that users of other distributed stores have reported, tried against Flotilla.
-//! `wiki/Bugs-found.md` links to the reports.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -22,6 +21,7 @@ async fn up_one_node(dir: &std::path::Path) -> String {
 mod full {
     use super::*;
 
+    /// Reported against another system: <https://github.com/etcd-io/etcd/issues/10832>.
     #[tokio::test(flavor = "multi_thread")]
     async fn commands_notice_mixed_clusters_and_skip_a_hung_endpoint() {
         let _permit = limiter::acquire(Weight::Light).await;
@@ -65,6 +65,11 @@ mod full {
         assert!(log.contains("shutting down") && !failed.stderr.contains("shutting down"), "{failed:?}");
     }
 
+    /// Reported against other systems:
+    /// * <https://github.com/redis/redis/issues/8032>
+    /// * <https://github.com/rqlite/rqlite/issues/1500>
+    /// * <https://github.com/etcd-io/etcd/issues/9763>
+    /// * <https://github.com/cockroachdb/cockroach/issues/14620>
     #[tokio::test(flavor = "multi_thread")]
     async fn cluster_runs_on_ipv6_ignores_proxies_and_stops_without_quorum() {
         TcpListener::bind("[::1]:0").await.expect("this test needs the address ::1; enable IPv6 on loopback");
@@ -115,6 +120,7 @@ mod root {
         assert!(cluster.metric(2, "disk_write_age_seconds").await >= 5.0);
     }
 
+    /// Reported against another system: <https://github.com/cockroachdb/cockroach/issues/41691>.
     #[tokio::test(flavor = "multi_thread")]
     async fn node_with_stalled_disk_exits_and_names_the_cause() {
         tools::require_root();

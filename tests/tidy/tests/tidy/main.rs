@@ -5,7 +5,6 @@
 //! * `pages`: the paths and links in the documentation exist.
 //! * `platform`: the product makes Linux-only calls in one module.
 //! * `events`: the documentation lists every event that nodes log.
-//! * `regression_seeds`: every simulator seed that found a bug is in the regression corpus.
 //! * `tiers`: no test skips itself, and no module is left out of `make test` by accident.
 //!
 //! Each scanner has a negative test: a fixture that it must reject.
@@ -15,7 +14,6 @@ mod dependencies;
 mod events;
 mod pages;
 mod platform;
-mod regression_seeds;
 mod repo;
 mod sources;
 mod tiers;

@@ -10,7 +10,7 @@
 //! A transaction that writes within one group is an ordinary write and does not come here. For any other, the
 //! leader that received it becomes the coordinator. `flotilla-shardkv` holds the locks and decisions, and the
 //! rules for ending an attempt. Nothing in this module is replicated, and atomicity does not depend on any of
-//! its timeouts. `wiki/Transactions.md` describes the protocol.
+//! its timeouts. `wiki/Protocols.md` describes the protocol.
 
 mod coordinator;
 mod finish;
