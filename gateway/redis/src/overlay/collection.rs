@@ -15,11 +15,11 @@ use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::{Slot, slot_of_key};
 
 use super::{Content, Need, Observed, Overlay, Stop, Type, Write};
-use crate::command::{QUOTED_BYTES_MAX, quote};
-use crate::error;
-use crate::expiry::{self, Expiry};
+use crate::overlay::expiry::{self, Expiry};
+use crate::resp::error;
+use crate::resp::error::{QUOTED_BYTES_MAX, quote};
+use crate::resp::value::Value;
 use crate::tree::{Fault, ITEM_BYTES, PAGE_BYTES, Pages, Tree};
-use crate::value::Value;
 
 /// An upper bound of the size of a page's key.
 const PAGE_KEY_BYTES: usize = 40;
@@ -154,7 +154,7 @@ impl Overlay {
                         collection.detach()?;
                     }
                     if collection.tree().total_bytes().max(collection.root.pending().1) > bytes_max {
-                        return Err(self.exceed(too_large_to_rewrite(transfer, bytes_max)));
+                        return Err(Stop::Exceeded(too_large_to_rewrite(transfer, bytes_max)));
                     }
                     collection.root.stored_bytes = 0;
                 }

@@ -6,11 +6,10 @@ use bytes::Bytes;
 use flotilla_env::Random;
 use flotilla_proto::kv_v1::op::{Delete, Kind};
 use flotilla_proto::kv_v1::txn::Condition;
-use flotilla_proto::kv_v1::{Compare, Txn};
+use flotilla_proto::kv_v1::{Compare, Op, Txn};
 
 use super::{Content, Observed, Overlay, Write};
-use crate::executor::txn;
-use crate::expiry::{self, Expiry};
+use crate::overlay::expiry::{self, Expiry};
 
 impl Overlay {
     /// Returns the transaction that commits the run if `watches` hold too. Returns `None` if none is needed,
@@ -58,5 +57,17 @@ impl Overlay {
         let stale_after_ms =
             if self.has_observed_time { expiry::stale_after_ms(&ops, self.now_ms) } else { 0 };
         Some(Txn { stale_after_ms, ..txn(compares, ops) })
+    }
+}
+
+/// Returns a transaction that applies `ops` if `compares` hold.
+pub(crate) fn txn(compares: Vec<Compare>, ops: Vec<Kind>) -> Txn {
+    Txn {
+        compares,
+        then_ops: ops.into_iter().map(|kind| Op { kind: Some(kind) }).collect(),
+        else_ops: Vec::new(),
+        ignores_created: true,
+        stale_after_ms: 0,
+        large_bytes_max: 0,
     }
 }

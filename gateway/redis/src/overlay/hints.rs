@@ -14,7 +14,7 @@ use flotilla_types::keys::{generation_of, split_database};
 use flotilla_types::shares::Account;
 
 use super::{Loaded, Metadata, Overlay, Root, SMALL_VALUE_BYTES_MAX, Type};
-use crate::page_cache::PageCache;
+use crate::overlay::page_cache::PageCache;
 
 /// The values that one run may guess, and the rows of a commit that are remembered.
 const ROWS_MAX: usize = 1024;

@@ -1,4 +1,4 @@
-//! The keys that `KEYS` and `SCAN` see on an overlay. [`Lister`](crate::lister::Lister) scans them.
+//! The keys that `KEYS` and `SCAN` see on an overlay. The executor scans them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -8,11 +8,11 @@ use flotilla_gateway::{Error, Reason};
 use flotilla_types::keys::split_database;
 
 use super::{Need, Overlay, Stop};
-use crate::error;
-use crate::limits::Limits;
-use crate::server::glob::Glob;
-use crate::server::keyspace::{name_of, readable_prefixes};
-use crate::working_memory::DECODED_ELEMENT_BYTES;
+use crate::overlay::access::{name_of, readable_prefixes};
+use crate::overlay::glob::Glob;
+use crate::overlay::limits::Limits;
+use crate::overlay::working_memory::DECODED_ELEMENT_BYTES;
+use crate::resp::error;
 
 /// The stored keys under the prefixes that the commands have asked for.
 #[derive(Default)]

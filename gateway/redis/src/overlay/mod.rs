@@ -15,15 +15,25 @@
 //! Commands pass the *names* of keys. The overlay maps each to the *key* under which the store holds it in
 //! the selected database.
 
+pub(crate) mod access;
 mod collection;
 mod commit;
 mod consumption;
+pub(crate) mod effects;
+pub(crate) mod entries;
+pub(crate) mod expiry;
+pub(crate) mod forecast;
+pub(crate) mod glob;
 mod hints;
+pub(crate) mod limits;
 mod listing;
 mod lookups;
+pub(crate) mod page_cache;
 mod pages;
+mod readahead;
 #[cfg(test)]
 mod tests;
+pub(crate) mod working_memory;
 
 use std::collections::{HashMap, HashSet};
 use std::mem::{replace, take};
@@ -34,29 +44,29 @@ use bytes::{Bytes, BytesMut};
 use flotilla_client::Reply;
 use flotilla_env::Rng;
 use flotilla_gateway::{Error, Reason};
-pub(super) use flotilla_proto::kv_v1::ValueType as Type;
+pub(crate) use flotilla_proto::kv_v1::ValueType as Type;
 use flotilla_server::auth::{Caller, Permission};
 use flotilla_types::keys::{database_key, split_database};
 
+use self::access::check_key;
 use self::collection::Root;
-pub(super) use self::collection::{Collection, Transfer};
+pub(crate) use self::collection::{Collection, Transfer};
+pub(crate) use self::commit::txn;
 use self::consumption::Consumption;
+use self::effects::{Effects, Receivers};
+use self::expiry::Expiry;
+use self::forecast::Forecast;
 use self::hints::Guesses;
-pub(super) use self::hints::Hint;
-pub(super) use self::listing::Listing;
-pub(super) use self::lookups::Lookups;
+pub(crate) use self::hints::Hint;
+use self::limits::{LARGE_TIME_MAX, Limits, exceeded_memory};
+pub(crate) use self::listing::Listing;
+pub(crate) use self::lookups::Lookups;
+use self::page_cache::PageCache;
 use self::pages::PageSet;
-use super::batch::Effects;
-use super::blocking::Served;
-use super::command::{self, Request};
-use super::error;
-use super::expiry::Expiry;
-use super::forecast::Forecast;
-use super::limits::{LARGE_TIME_MAX, Limits, exceeded_memory};
-use super::page_cache::PageCache;
-use super::readahead::Readahead;
-use super::value::Value;
-use super::working_memory::Meter;
+use self::readahead::Readahead;
+use self::working_memory::Meter;
+use crate::resp::error;
+use crate::resp::value::Value;
 
 /// The time that a request gets for each key and page that it uses, which is many times what it needs.
 const TIME_PER_ROW: Duration = Duration::from_micros(200);
@@ -65,14 +75,17 @@ const SMALL_VALUE_BYTES_MAX: usize = 4 * 1024;
 
 /// Why a command or a script ended without a result.
 #[derive(Debug)]
-pub(super) enum Stop {
+pub(crate) enum Stop {
     /// It failed with this error reply. Its earlier writes are committed, and its reads are validated.
     Reply(Value),
     /// It cannot go on without keys or pages that are not loaded, or without more memory, and will run again.
     Missing,
-    /// It exceeded a limit or was killed, with this error reply. The writes of its batch are discarded, and
-    /// its reads are validated.
+    /// It was ended with this error reply, for example by `SCRIPT KILL`. The writes of its batch are
+    /// discarded, and its reads are validated.
     Abort(Value),
+    /// Like [`Self::Abort`], at a limit that the batches of a run share. The batch may stay within the limit
+    /// if it runs first, or as a large request.
+    Exceeded(Error),
 }
 
 impl From<Value> for Stop {
@@ -83,7 +96,7 @@ impl From<Value> for Stop {
 
 /// How much of a key a command needs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Need {
+pub(crate) enum Need {
     /// Its existence and [`Metadata`].
     Metadata,
     Value,
@@ -93,7 +106,7 @@ pub(super) enum Need {
 
 /// What is known of an existing key besides its value.
 #[derive(Clone, Copy)]
-pub(super) struct Metadata {
+pub(crate) struct Metadata {
     pub kind: Type,
     /// The length of a string in bytes.
     pub length: usize,
@@ -150,14 +163,13 @@ impl Write {
 }
 
 /// The keys as a sequence of commands sees them. Every method that returns a [`Stop`] fails with
-/// [`Stop::Abort`] beyond a limit, or with [`Stop::Missing`] if it needs a key and may not guess.
+/// [`Stop::Exceeded`] beyond a limit, or with [`Stop::Missing`] if it needs a key and may not guess.
 #[derive(Default)]
-pub(super) struct Overlay {
-    pub receivers: crate::pubsub::Receivers,
+pub(crate) struct Overlay {
+    pub receivers: Receivers,
     pub limits: Limits,
     pub meter: Meter,
     pub listing: Listing,
-    pub served: Served,
     /// The keys that the current batch has written, in the order of their first writes.
     pub batch_writes: Vec<Bytes>,
     caller: Option<Caller>,
@@ -208,7 +220,6 @@ pub(super) struct Overlay {
     has_observed_time: bool,
     /// Whether this run or an earlier one has. TTLs then count from `now_ms`, and not from their load.
     uses_node_clock: bool,
-    exceeded: Option<Error>,
     consumption: Consumption,
 }
 
@@ -265,24 +276,25 @@ impl Overlay {
         &mut self.effects
     }
 
-    fn authenticated_caller(&self) -> Result<&Caller, Value> {
+    /// Returns the caller of the current batch.
+    pub fn authenticated_caller(&self) -> Result<&Caller, Value> {
         self.caller.as_ref().ok_or_else(|| Value::error("NOAUTH Authentication required."))
     }
 
     /// Checks that the caller may read a key that the command does not declare.
     pub fn check_read(&self, name: &Bytes) -> Result<(), Value> {
-        command::check_key(self.authenticated_caller()?, Permission::Read, self.database, name)
+        check_key(self.authenticated_caller()?, Permission::Read, self.database, name)
     }
 
     /// Checks that the caller may write a key of `database`.
     pub fn check_write(&self, database: u8, name: &Bytes) -> Result<(), Value> {
-        command::check_key(self.authenticated_caller()?, Permission::Write, database, name)
+        check_key(self.authenticated_caller()?, Permission::Write, database, name)
     }
 
     /// Fails if replies may not take `bytes` of memory.
     pub fn check_reply_size(&mut self, bytes: usize) -> Result<(), Stop> {
         if bytes > self.limits.reply_bytes {
-            return Err(self.exceed(exceeded_memory("would return", self.limits.reply_bytes, "bytes")));
+            return Err(Stop::Exceeded(exceeded_memory("would return", self.limits.reply_bytes, "bytes")));
         }
         Ok(())
     }
@@ -295,17 +307,17 @@ impl Overlay {
         (TIME_PER_ROW * rows).min(LARGE_TIME_MAX)
     }
 
-    /// Runs a command with the current caller's permissions. An error reply is a result, so this never
-    /// returns [`Stop::Reply`].
-    pub fn call(&mut self, request: &Request) -> Result<Value, Stop> {
-        let Some(handler) = request.command.data_handler() else {
-            return Ok(Value::error("ERR This Redis command is not allowed from script"));
-        };
+    /// Runs a `command` that looks up `read_names`. An error reply is a result, so this never returns
+    /// [`Stop::Reply`].
+    pub fn call<'k>(
+        &mut self,
+        read_names: impl Iterator<Item = &'k Bytes>,
+        command: impl FnOnce(&mut Self) -> Result<Value, Stop>,
+    ) -> Result<Value, Stop> {
         self.meter.begin_command();
         let missing_pages = self.pages.missing_count();
-        let checked = self.authenticated_caller().and_then(|caller| request.check(caller, self.database));
-        let lookups = self.lookups_of(request);
-        let result = checked.map_err(Stop::Reply).and_then(|()| handler(self, &request.args));
+        let lookups = self.lookups_of(read_names);
+        let result = command(self);
         if result.is_ok() {
             self.effects.lookups.get_or_insert_default().add(lookups);
         }
@@ -343,7 +355,7 @@ impl Overlay {
         let stored = names.iter().filter(|name| !self.writes.contains_key(&self.stored_key(name)));
         let keys_max = self.limits.txn.keys;
         if names.len() > keys_max && stored.collect::<HashSet<_>>().len() > keys_max {
-            return Err(self.exceed(self.limits.exceeded("reads", keys_max, "keys")));
+            return Err(Stop::Exceeded(self.limits.exceeded("reads", keys_max, "keys")));
         }
         Ok(())
     }
@@ -393,7 +405,7 @@ impl Overlay {
     /// as at a shared limit, and so runs again after the commit.
     pub fn make_expiries_absolute(&mut self, keys: &[Bytes]) -> Result<(), Stop> {
         if self.has_batch_read_pending_ttl {
-            return Err(self.exceed(Error::new(Reason::Overloaded, "a TTL is not committed yet: retry")));
+            return Err(Stop::Exceeded(Error::new(Reason::Overloaded, "a TTL is not committed yet: retry")));
         }
         for key in keys {
             if let Some(Write::Put(_, Some(expiry)) | Write::Expire(Some(expiry))) = self.writes.get_mut(key)
@@ -501,11 +513,11 @@ impl Overlay {
         if !self.observed.contains_key(key) {
             let limits = self.limits.txn;
             if self.observed.len() >= limits.keys {
-                return Err(self.exceed(self.limits.exceeded("reads", limits.keys, "keys")));
+                return Err(Stop::Exceeded(self.limits.exceeded("reads", limits.keys, "keys")));
             }
             self.observed_bytes += key.len();
             if self.observed_bytes > limits.bytes {
-                return Err(self.exceed(self.limits.exceeded("reads", limits.bytes, "bytes of keys")));
+                return Err(Stop::Exceeded(self.limits.exceeded("reads", limits.bytes, "bytes of keys")));
             }
             if !self.loaded.contains_key(key) {
                 self.guesses.add(key);
@@ -558,16 +570,16 @@ impl Overlay {
         self.writes.insert(key.clone(), write);
         let limits = self.limits.txn;
         if self.writes.len() > limits.keys {
-            return Err(self.exceed(self.limits.exceeded("writes", limits.keys, "keys")));
+            return Err(Stop::Exceeded(self.limits.exceeded("writes", limits.keys, "keys")));
         }
         let is_too_large = self.written_bytes > limits.bytes;
         if self.writes.len() + self.written_pages > limits.keys || (is_too_large && pages > 0) {
             let what = format!("keys and pages of collections, or writes more than {} bytes", limits.bytes);
-            return Err(self.exceed(self.limits.exceeded("changes", limits.keys, &what)));
+            return Err(Stop::Exceeded(self.limits.exceeded("changes", limits.keys, &what)));
         }
         if is_too_large {
             let error = self.limits.exceeded("writes", limits.bytes, "bytes of keys and values");
-            return Err(self.exceed(error));
+            return Err(Stop::Exceeded(error));
         }
         Ok(())
     }
@@ -582,11 +594,6 @@ impl Overlay {
             self.batch_writes.push(key.clone());
             earlier
         });
-    }
-
-    /// Records that the run has exceeded a limit that its batches share.
-    pub fn exceed(&mut self, error: Error) -> Stop {
-        Stop::Abort(error::reply(self.exceeded.insert(error).clone()))
     }
 }
 
@@ -677,7 +684,6 @@ impl Overlay {
         self.observed.clear();
         self.guesses.clear();
         self.observed_bytes = 0;
-        self.exceeded = None;
         self.discard_writes();
     }
 
@@ -722,9 +728,8 @@ impl Overlay {
         }
     }
 
-    /// Discards the writes of the current batch, and keeps its observations. This must end the run. Returns
-    /// the error of [`Self::exceed`], if there is one.
-    pub fn abort_batch(&mut self) -> Option<Error> {
+    /// Discards the writes of the current batch, and keeps its observations. This must end the run.
+    pub fn abort_batch(&mut self) {
         self.reject_time_before_load();
         for (key, earlier) in take(&mut self.undo) {
             match earlier {
@@ -732,7 +737,6 @@ impl Overlay {
                 None => self.writes.remove(&key),
             };
         }
-        self.exceeded.take()
     }
 
     /// Discards the writes of all batches, and keeps their observations.

@@ -15,8 +15,8 @@ use flotilla_types::Slot;
 use flotilla_types::keys::page_key;
 
 use super::Need;
-use crate::limits::Limits;
-use crate::page_cache::PageCache;
+use crate::overlay::limits::Limits;
+use crate::overlay::page_cache::PageCache;
 use crate::tree::{Page, PageId, Pages};
 
 /// The stale pages that later attempts remember.

@@ -45,6 +45,6 @@ fn keys_count_towards_the_limits_of_a_run() {
     let key = |byte: u8| Bytes::from(vec![byte; Limits::ORDINARY.txn.bytes / 2 + 1]);
     let mut overlay = Overlay::new(0);
     assert!(overlay.exists(&key(1)).is_ok());
-    assert!(matches!(overlay.exists(&key(2)), Err(Stop::Abort(_))));
-    assert!(matches!(overlay.put(&key(1), key(2), None), Err(Stop::Abort(_))));
+    assert!(matches!(overlay.exists(&key(2)), Err(Stop::Exceeded(_))));
+    assert!(matches!(overlay.put(&key(1), key(2), None), Err(Stop::Exceeded(_))));
 }

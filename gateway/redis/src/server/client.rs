@@ -19,14 +19,14 @@ use tonic::{Response, Status};
 
 use super::handshake::protocol_number;
 use super::{DEFAULT_USER, Server, answer, audited, is, number, quote};
-use crate::command::{Command, Flags, Handler};
-use crate::connection_state::ConnectionState;
-use crate::error::{self, OutcomeUnknown};
-use crate::limits::Limits;
-use crate::parser::parse_integer;
-use crate::peers::{CALL_TIMEOUT, Peer};
-use crate::pubsub::Subscriber;
-use crate::value::{Protocol, Value};
+use crate::commands::table::{Command, Flags, Handler};
+use crate::execution::peers::{CALL_TIMEOUT, Peer};
+use crate::execution::pubsub::Subscriber;
+use crate::overlay::limits::Limits;
+use crate::resp::error::{self, OutcomeUnknown};
+use crate::resp::parser::parse_integer;
+use crate::resp::value::{Protocol, Value};
+use crate::server::connection_state::ConnectionState;
 
 /// The maximum length of a connection's name, and of its library's name and version.
 const ATTRIBUTE_BYTES_MAX: usize = 256;

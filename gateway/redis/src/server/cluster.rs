@@ -28,11 +28,11 @@ use tokio::time::Instant;
 
 use super::info::field_lines;
 use super::{is, map, number};
-use crate::command::{Command, Flags, Handler};
-use crate::connection_state::ConnectionState;
-use crate::error::{self, OutcomeUnknown};
+use crate::commands::table::{Command, Flags, Handler};
 use crate::overlay::{Overlay, Stop};
-use crate::value::Value;
+use crate::resp::error::{self, OutcomeUnknown};
+use crate::resp::value::Value;
+use crate::server::connection_state::ConnectionState;
 
 /// How long a node may take to say which groups it leads. ioredis waits one second for the whole command.
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);

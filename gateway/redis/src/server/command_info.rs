@@ -6,9 +6,9 @@
 use bytes::Bytes;
 
 use super::answer;
-use crate::command::{self, Access, Command, Flags, Handler, Keys, Request};
-use crate::connection_state::ConnectionState;
-use crate::value::Value;
+use crate::commands::table::{self, Access, Command, Flags, Handler, Keys, Request};
+use crate::resp::value::Value;
+use crate::server::connection_state::ConnectionState;
 
 /// The maximum number of names in one `COMMAND INFO`. Each makes the reply far larger than the request.
 const NAMES_MAX: usize = 256;
@@ -18,7 +18,7 @@ pub(crate) const COMMANDS: &[Command] = &[Command::new("command", -1, Handler::S
 // A transaction holds all of its replies at once, and the table is large.
 const SUBCOMMANDS: &[Command] = &[
     Command::new("command", 1, Handler::Stateful(info)).flags(Flags::NO_MULTI),
-    Command::new("command|count", 2, Handler::Stateful(|_, _| Value::count(command::all().count()))),
+    Command::new("command|count", 2, Handler::Stateful(|_, _| Value::count(table::all().count()))),
     Command::new("command|getkeys", -3, Handler::Stateful(|_, args| answer(keys(&args[2..])))),
     Command::new("command|info", -2, Handler::Stateful(info)).flags(Flags::NO_MULTI),
     Command::new("command|list", -2, Handler::Stateful(list)).flags(Flags::NO_MULTI),
@@ -33,18 +33,18 @@ fn list(_: &mut ConnectionState, args: &[Bytes]) -> Value {
     if args.len() > 2 {
         return Value::error("ERR COMMAND LIST has no filters here: filter its reply instead");
     }
-    let commands = command::all().flat_map(|command| std::iter::once(command).chain(subcommands(command)));
+    let commands = table::all().flat_map(|command| std::iter::once(command).chain(subcommands(command)));
     Value::Array(commands.map(|command| Value::bulk(command.name)).collect())
 }
 
 fn info(_: &mut ConnectionState, args: &[Bytes]) -> Value {
     match args.get(2..).unwrap_or_default() {
-        [] => Value::Array(command::all().map(describe).collect()),
+        [] => Value::Array(table::all().map(describe).collect()),
         names if names.len() > NAMES_MAX => {
             Value::error(format!("ERR COMMAND INFO takes at most {NAMES_MAX} names: omit them to get all"))
         }
         names => {
-            Value::Array(names.iter().map(|name| command::find(name).map_or(Value::Null, describe)).collect())
+            Value::Array(names.iter().map(|name| table::find(name).map_or(Value::Null, describe)).collect())
         }
     }
 }
@@ -78,7 +78,7 @@ fn describe(command: &Command) -> Value {
 
 /// Returns the keys of the command `args`.
 fn keys(args: &[Bytes]) -> Result<Value, Value> {
-    let command = command::find(&args[0]).ok_or_else(|| Value::error("ERR Invalid command specified"))?;
+    let command = table::find(&args[0]).ok_or_else(|| Value::error("ERR Invalid command specified"))?;
     let command = args.get(1).and_then(|name| command.subcommand(Some(name))).unwrap_or(command);
     if matches!(command.keys, Keys::None) {
         return Err(Value::error("ERR The command has no key arguments"));

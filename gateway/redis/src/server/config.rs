@@ -14,14 +14,14 @@ use flotilla_types::limits::VALUE_BYTES_MAX;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::glob::Glob;
 use super::{Server, answer, audited, is, quote};
-use crate::command::{Command, Flags, Handler};
-use crate::connection_state::ConnectionState;
-use crate::error::{self, OutcomeUnknown};
+use crate::commands::table::{Command, Flags, Handler};
 use crate::overlay::Lookups;
-use crate::parser::parse_integer;
-use crate::value::Value;
+use crate::overlay::glob::Glob;
+use crate::resp::error::{self, OutcomeUnknown};
+use crate::resp::parser::parse_integer;
+use crate::resp::value::Value;
+use crate::server::connection_state::ConnectionState;
 
 /// The maximum total length of the patterns of one `CONFIG GET`, with one byte between them.
 const PATTERNS_BYTES_MAX: usize = 4096;

@@ -5,12 +5,12 @@ use flotilla_server::auth::{Login, is_denial};
 
 use super::client::parse_name;
 use super::{DEFAULT_USER, REDIS_VERSION, answer, is, map, number, quote};
-use crate::command::{Command, Flags, Handler};
-use crate::connection_state::ConnectionState;
-use crate::error;
+use crate::commands::table::{Command, Flags, Handler};
 use crate::overlay::{Overlay, Stop};
-use crate::parser::parse_integer;
-use crate::value::{Protocol, Value};
+use crate::resp::error;
+use crate::resp::parser::parse_integer;
+use crate::resp::value::{Protocol, Value};
+use crate::server::connection_state::ConnectionState;
 
 const BEFORE_AUTH: Flags = Flags::NO_AUTH.union(Flags::NOSCRIPT).union(Flags::FAST);
 

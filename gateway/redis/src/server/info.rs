@@ -14,13 +14,13 @@ use tokio::time::Instant;
 
 use super::keyspace::{EXAMINED_KEYS_MAX, count_databases};
 use super::{REDIS_VERSION, Server, answer, is, is_flush_mode};
-use crate::command::{Access, Command, Flags, Handler, Keys};
-use crate::connection_state::ConnectionState;
-use crate::error::{self, OutcomeUnknown};
-use crate::metrics::CommandStatistics;
+use crate::commands::table::{Access, Command, Flags, Handler, Keys};
 use crate::overlay::{Overlay, Stop};
-use crate::parser::parse_integer;
-use crate::value::Value;
+use crate::resp::error::{self, OutcomeUnknown};
+use crate::resp::parser::parse_integer;
+use crate::resp::value::Value;
+use crate::server::connection_state::ConnectionState;
+use crate::server::metrics::CommandStatistics;
 
 /// How long `INFO` waits for the key counts, unless it names their section.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);

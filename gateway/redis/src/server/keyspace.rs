@@ -14,31 +14,31 @@ use flotilla_gateway::{Call, Error, Gateway, KeySetReader, Memory, Reason};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Delete, KeyCount, Txn};
 use flotilla_proto::v1;
-use flotilla_server::auth::{Caller, Permission, audit};
+use flotilla_server::auth::{Permission, audit};
 use flotilla_server::quota::MemoryPermit;
 use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
-use flotilla_types::keys::{DATABASES, database_prefix, is_reserved, split_database};
-use flotilla_types::limits::{KEY_BYTES_MAX, TXN_KEYS_MAX};
+use flotilla_types::keys::{DATABASES, database_prefix};
+use flotilla_types::limits::TXN_KEYS_MAX;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
-use super::glob::Glob;
 use super::{audited, is, is_flush_mode, number};
-use crate::command::{Command, Flags, Handler};
-use crate::connection_state::ConnectionState;
-use crate::error::{self, OutcomeUnknown};
-use crate::limits::Limits;
+use crate::commands::table::{Command, Flags, Handler};
+use crate::execution::lister::SKEW_MS_MAX;
+use crate::overlay::access::{name_of, readable_prefixes};
+use crate::overlay::glob::Glob;
+use crate::overlay::limits::Limits;
 use crate::overlay::{Overlay, Stop};
-use crate::value::Value;
+use crate::resp::error::{self, OutcomeUnknown};
+use crate::resp::value::Value;
+use crate::server::connection_state::ConnectionState;
 
 /// The maximum number of keys that `KEYS` examines, and that `DBSIZE` counts for a user with prefixes.
 pub(super) const EXAMINED_KEYS_MAX: usize = 1_000_000;
 /// The number of live keys up to which `DBSIZE` leaves out those that have expired.
 const COUNTED_KEYS_MAX: usize = 10_000;
-/// The difference between clocks up to which keys with one deadline are listed together.
-pub(crate) const SKEW_MS_MAX: u64 = 10_000;
 /// How often a flush deletes all keys in steps, until those that are left fit into one transaction.
 const FLUSH_PASSES_MAX: usize = 16;
 /// The total length of the keys at which a flush deletes those that it has found so far.
@@ -61,25 +61,6 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::new("randomkey", 1, Handler::Async(|state, _| Box::pin(random_key(state))))
         .flags(SCANS.union(Flags::READONLY)),
 ];
-
-/// Returns the stored prefixes that cover exactly the keys of `database` whose names start with `wanted` and
-/// that the caller may read. They ascend, and none starts with another.
-pub(crate) fn readable_prefixes(caller: &Caller, database: u8, wanted: &[u8]) -> Result<Vec<Bytes>, Error> {
-    let stored = Bytes::from([&database_prefix(database)[..], wanted].concat());
-    if is_reserved(wanted) || stored.len() > KEY_BYTES_MAX {
-        return Ok(Vec::new());
-    }
-    let intersect = |granted: Vec<u8>| match granted.starts_with(&stored) {
-        true => Some(Bytes::from(granted)),
-        false => stored.starts_with(&granted).then(|| stored.clone()),
-    };
-    Ok(caller.readable_prefixes(database)?.into_iter().filter_map(intersect).collect())
-}
-
-/// Returns a stored key without the prefix of its database.
-pub(crate) fn name_of(key: &Bytes) -> Bytes {
-    split_database(key).map_or_else(Bytes::new, |(_, name)| key.slice_ref(name))
-}
 
 /// Returns a request for at most `limit` keys with `prefix`, without their values.
 pub(super) fn keys_request(prefix: &Bytes, limit: usize) -> v1::ScanRequest {

@@ -1,17 +1,29 @@
-//! The commands that name no key: those about the connection, the node, the cluster and the set of all keys.
+//! Connections, and the commands that need their state.
+//!
+//! A request passes through [`connection`], [`dispatch`] and [`pipeline`] to the executor. The other modules
+//! have the commands that name no key: those about the connection, the node, the cluster and all keys.
 //!
 //! Flotilla has little of Redis's configuration and statistics. These commands answer what client libraries
 //! and tools ask for, and only with what is true of Flotilla. They leave out a field that has no true value.
 
-pub(super) mod client;
-pub(super) mod cluster;
-pub(super) mod command_info;
-pub(super) mod config;
-pub(super) mod glob;
-pub(super) mod handshake;
-pub(super) mod info;
+mod client;
+mod cluster;
+mod command_info;
+mod config;
+pub(super) mod connection;
+pub(super) mod connection_state;
+pub(super) mod dispatch;
+mod handshake;
+mod info;
 pub(super) mod keyspace;
-pub(super) mod scan;
+pub(super) mod metrics;
+mod multi;
+mod peer_service;
+mod pipeline;
+pub(super) mod preview;
+mod pubsub;
+mod scan;
+mod script;
 pub(super) mod sentinel;
 
 use std::sync::Arc;
@@ -24,14 +36,31 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(super) use self::client::ClientRecord;
-use super::arguments::is;
-use super::command;
-use super::connection_state::ConnectionState;
-use super::error::OutcomeUnknown;
-use super::executor::Executor;
-use super::metrics::RedisMetrics;
-use super::script::Scripts;
-use super::value::Value;
+use self::connection_state::ConnectionState;
+use self::metrics::RedisMetrics;
+use crate::commands::arguments::is;
+use crate::commands::script::Scripts;
+use crate::commands::table::Command;
+use crate::execution::executor::Executor;
+use crate::resp::error::{self, OutcomeUnknown};
+use crate::resp::value::Value;
+use crate::resp::value::map;
+
+/// This folder's part of the command table.
+pub(super) const TABLES: &[&[Command]] = &[
+    client::COMMANDS,
+    cluster::COMMANDS,
+    command_info::COMMANDS,
+    config::COMMANDS,
+    handshake::COMMANDS,
+    info::COMMANDS,
+    keyspace::COMMANDS,
+    multi::COMMANDS,
+    pubsub::COMMANDS,
+    scan::COMMANDS,
+    script::COMMANDS,
+    sentinel::COMMANDS,
+];
 
 /// The version of Redis whose behaviour the commands follow. Libraries choose their features by it.
 const REDIS_VERSION: &str = "7.2.4";
@@ -97,12 +126,7 @@ pub(super) fn answer(result: Result<Value, Value>) -> Value {
 
 /// Returns the start of `arg`, for an error message.
 fn quote(arg: &[u8]) -> String {
-    command::quote(arg, command::QUOTED_BYTES_MAX)
-}
-
-/// Returns a map with fixed names.
-pub(super) fn map(fields: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
-    Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect())
+    error::quote(arg, error::QUOTED_BYTES_MAX)
 }
 
 /// Returns a number that is far below 2^63, such as an id.

@@ -30,14 +30,15 @@ use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::slot::shard_of_range;
 use parking_lot::Mutex;
 
-use super::glob::Glob;
-use super::keyspace::{keys_request, name_of, readable_prefixes};
+use super::keyspace::keys_request;
 use super::{Server, answer, is, quote};
-use crate::command::{Command, Flags, Handler};
-use crate::connection_state::ConnectionState;
-use crate::error::{self, OutcomeUnknown};
+use crate::commands::table::{Command, Flags, Handler};
+use crate::overlay::access::{name_of, readable_prefixes};
+use crate::overlay::glob::Glob;
 use crate::overlay::{Need, Overlay, Stop, Type};
-use crate::value::Value;
+use crate::resp::error::{self, OutcomeUnknown};
+use crate::resp::value::Value;
+use crate::server::connection_state::ConnectionState;
 
 const SHARD_BITS: u32 = SHARDS_MAX.ilog2();
 const PASS_BITS: u32 = 2;

@@ -20,14 +20,12 @@ use tokio::time::{Instant, sleep};
 
 use super::cluster::{Layout, LedGroups, Node};
 use super::{Server, map, number};
-use crate::command::{Command, Flags, Handler};
-use crate::connection_state::ConnectionState;
-use crate::error::{self, OutcomeUnknown};
-use crate::value::Value;
+use crate::commands::publish::SWITCH_CHANNEL;
+use crate::commands::table::{Command, Flags, Handler};
+use crate::resp::error::{self, OutcomeUnknown};
+use crate::resp::value::Value;
+use crate::server::connection_state::ConnectionState;
 
-/// The channel on which a node announces a new primary. Every user may subscribe to it, and none may publish,
-/// because clients would send their passwords to the address in the message.
-pub(crate) const SWITCH_CHANNEL: &str = "+switch-master";
 /// The service of Redis's examples, and the default of most deployments.
 const DEFAULT_SERVICE: &str = "mymaster";
 /// The number of services whose new primaries a node announces, and the length of their names.

@@ -14,11 +14,11 @@ use tokio_util::sync::CancellationToken;
 use super::client::render;
 use super::store::Store;
 use super::{INFO, batch, gateway_in, request};
-use crate::batch::BatchOutcome;
-use crate::blocking;
-use crate::connection_state::ConnectionState;
-use crate::executor::Executor;
+use crate::execution::batch::BatchOutcome;
+use crate::execution::executor::Executor;
 use crate::server::Server;
+use crate::server::connection_state::ConnectionState;
+use crate::server::dispatch;
 
 struct Node {
     store: Store,
@@ -57,7 +57,7 @@ impl Node {
         let id = state.record().id;
         let request = request(command);
         let task = tokio::spawn(async move {
-            let reply = Box::pin(blocking::run(&mut state, request, CancellationToken::new())).await;
+            let reply = Box::pin(dispatch::run_blocking(&mut state, request, CancellationToken::new())).await;
             reply.map_or("closed".to_owned(), |reply| render(&reply))
         });
         while !task.is_finished() && !self.server.executor.blocking().is_blocked(id) {

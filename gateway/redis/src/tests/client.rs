@@ -10,10 +10,10 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::store::Store;
 use super::{execute, gateway_at, server_on};
-use crate::connection_state::ConnectionState;
-use crate::dispatch::{self, Step};
-use crate::executor::Executor;
-use crate::value::{Value, format_double};
+use crate::execution::executor::Executor;
+use crate::resp::value::{Value, format_double};
+use crate::server::connection_state::ConnectionState;
+use crate::server::dispatch::{self, Step};
 
 /// A connection to a node of its own. A blocking command returns at once, as it does in a transaction.
 pub(super) struct Client {

@@ -15,12 +15,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::store::{State, Store};
 use super::{batch, call, execute, gateway_in, request, silent_gateway};
-use crate::batch::{Action, AtomicBatch, BatchOutcome};
-use crate::command::Request;
-use crate::executor::Executor;
-use crate::optimistic::Execution;
-use crate::script::Scripts;
-use crate::value::Value;
+use crate::commands::script::Scripts;
+use crate::commands::table::Request;
+use crate::execution::batch::{Action, AtomicBatch, BatchOutcome};
+use crate::execution::executor::Executor;
+use crate::execution::optimistic::Execution;
+use crate::resp::value::Value;
 
 const NOW: &str = "local time = redis.call('time') local now = time[1] * 1000 + time[2] / 1000";
 

@@ -15,12 +15,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{Client, batch, call, execute};
-use crate::batch::BatchOutcome;
-use crate::blocking::Wait;
-use crate::group_commit::Place;
-use crate::limits::Limits;
+use crate::execution::batch::BatchOutcome;
+use crate::execution::blocking::Wait;
+use crate::execution::group_commit::Place;
+use crate::overlay::limits::Limits;
 use crate::overlay::{Need, Overlay};
-use crate::value::Value;
+use crate::resp::value::Value;
 
 /// Like BullMQ's `drain`, this reads and deletes several keys that it does not declare for each job.
 const DRAIN: &str = "for _, id in ipairs(redis.call('lrange', KEYS[1], 0, -1)) do

@@ -37,12 +37,12 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::client::Client;
-use super::batch::{self, AtomicBatch, BatchOutcome};
-use super::command::{self, Handler, Request};
-use super::executor::Executor;
-use super::overlay::Overlay;
-use super::value::Value;
-use super::{NodeInfo, RedisServer};
+use crate::commands::table::{self, Handler, Request};
+use crate::execution::batch::{self, AtomicBatch, BatchOutcome};
+use crate::execution::executor::Executor;
+use crate::overlay::Overlay;
+use crate::resp::value::Value;
+use crate::{NodeInfo, RedisServer};
 
 const INFO: NodeInfo = NodeInfo { node: NodeId(1), version: "test", fsyncs: true };
 
@@ -157,7 +157,12 @@ fn run(commands: &[&str]) -> Result<(Vec<Value>, usize, String), Error> {
     let mut loads = 0;
     loop {
         overlay.begin_run(1000);
-        let outcomes = batch::run(&mut overlay, &batches, Instant::now() + Duration::from_secs(3600));
+        let outcomes = batch::run(
+            &mut overlay,
+            &mut Default::default(),
+            &batches,
+            Instant::now() + Duration::from_secs(3600),
+        );
         if !overlay.has_missing_keys() {
             let commit = overlay.to_txn(&[], &Rng::new(0)).map(summary).unwrap_or_default();
             return match outcomes.expect("a complete run").remove(0) {
@@ -279,8 +284,8 @@ fn writes_and_replies_of_a_run_are_bounded() {
 fn no_command_panics_on_extreme_arguments() {
     let words = ["old", "0", "-1", "9223372036854775807", "-9223372036854775808", "ex", "pxat"];
     let has_keys =
-        |command: &&command::Command| command.is_data() && !matches!(command.keys, command::Keys::None);
-    for command in command::all().filter(has_keys) {
+        |command: &&table::Command| command.is_data() && !matches!(command.keys, table::Keys::None);
+    for command in table::all().filter(has_keys) {
         let mut lines = vec![format!("{} old", command.name)];
         for count in 2..=5 {
             for line in lines.iter().filter(|_| command.accepts(count)) {
@@ -294,11 +299,11 @@ fn no_command_panics_on_extreme_arguments() {
 
 #[test]
 fn every_command_is_found_by_its_name_in_upper_case() {
-    for command in command::all() {
+    for command in table::all() {
         let subcommands =
             if let Handler::Subcommands(subcommands) = command.handler { subcommands } else { &[] };
         for command in subcommands.iter().filter(|it| it.name.contains('|')).chain([command]) {
-            let found = command::find(command.name.to_ascii_uppercase().as_bytes());
+            let found = table::find(command.name.to_ascii_uppercase().as_bytes());
             assert!(found.is_some_and(|found| std::ptr::eq(found, command)), "{}", command.name);
         }
     }

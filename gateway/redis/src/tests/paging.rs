@@ -12,11 +12,11 @@ use futures::future::join_all;
 
 use super::client::Cost;
 use super::{Client, batch, execute};
-use crate::batch::BatchOutcome;
-use crate::error;
-use crate::page_cache::PageCache;
+use crate::execution::batch::BatchOutcome;
+use crate::overlay::page_cache::PageCache;
+use crate::resp::error;
+use crate::resp::value::Value;
 use crate::tree::Page;
-use crate::value::Value;
 
 /// Returns an element of which a page holds about 20.
 fn element(index: usize) -> String {

@@ -16,9 +16,10 @@ use tokio::time::{Instant, sleep};
 
 use super::client::render;
 use super::{INFO, gateway_of, request};
-use crate::connection_state::ConnectionState;
+use crate::server::connection_state::ConnectionState;
+use crate::server::dispatch;
 use crate::server::sentinel::monitor;
-use crate::{NodeInfo, RedisServer, dispatch};
+use crate::{NodeInfo, RedisServer};
 
 /// The network of one node. Every node that it reaches answers that it leads no group.
 struct Links {

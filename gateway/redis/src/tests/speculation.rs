@@ -10,9 +10,9 @@ use flotilla_types::slot_of_key;
 
 use super::store::State;
 use super::{Client, batch};
-use crate::batch::BatchOutcome;
+use crate::execution::batch::BatchOutcome;
+use crate::resp::value::Value;
 use crate::tree::{Page, PageId, Pages, Tree};
-use crate::value::Value;
 
 /// `K` is a key, `E` an element, `N` a number, `S` a score and `I` the id of a stream's entry.
 const ON_ANY_TYPE: &str = "rename K K|copy K K replace|expire K 900000000 nx|persist K";

@@ -8,7 +8,7 @@ use flotilla_gateway::Reason;
 use flotilla_types::shares::UNMETERED;
 
 use super::{Client, call};
-use crate::working_memory::Meter;
+use crate::overlay::working_memory::Meter;
 
 #[test]
 fn short_command_with_much_work_waits_for_memory_and_takes_effect_once() {

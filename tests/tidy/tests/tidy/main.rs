@@ -4,6 +4,7 @@
 //! * `sources`: no shared source files, one integration-test binary per crate, no oversized files.
 //! * `pages`: the paths and links in the documentation exist.
 //! * `platform`: the product makes Linux-only calls in one module.
+//! * `redis_folders`: each folder of the Redis crate uses only those below it.
 //! * `events`: the documentation lists every event that nodes log.
 //! * `tiers`: no test skips itself, and no module is left out of `make test` by accident.
 //!
@@ -14,6 +15,7 @@ mod dependencies;
 mod events;
 mod pages;
 mod platform;
+mod redis_folders;
 mod repo;
 mod sources;
 mod tiers;
