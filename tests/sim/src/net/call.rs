@@ -103,6 +103,12 @@ impl Connection {
         self.net.wait_unblocked(self.id, from, to).await
     }
 
+    /// Returns whether a frame that was due `at` has waited in the socket of a paused receiver.
+    pub fn is_buffered(&self, direction: Direction, at: Instant) -> bool {
+        let (from, to) = self.ends(direction);
+        self.net.is_buffered(self.id, from, to, at)
+    }
+
     /// Draws the latency of the next frame.
     pub fn latency(&self, direction: Direction) -> Duration {
         let (from, to) = self.ends(direction);

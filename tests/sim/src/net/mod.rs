@@ -12,6 +12,7 @@
 //! * A stream delivers its frames in order and without loss until it is reset. A blocked link holds the
 //!   frames back, and a call that stays blocked is reset: usually after a keep-alive timeout, sometimes much
 //!   later. After a partition heals, each direction of each call resumes after its own retransmission delay.
+//! * A paused node that resumes reads the frames that have reached it, even if their stream was reset since.
 //! * Because streams never duplicate a frame, [`WriteCapture`] keeps acknowledged client writes so that they
 //!   can be replayed. A request with steps of transactions may be delivered twice, like a unary one.
 //! * A Redis connection is a stream of bytes, which arrive in segments of random sizes.
@@ -21,7 +22,7 @@
 //! * A link's bandwidth can be limited. Large frames then arrive in chunks, the calls share the link equally,
 //!   and unary calls are delivered like streams.
 //!
-//! Not modelled: socket buffers, and the flow control window that the calls of one connection share.
+//! Not modelled: socket buffers otherwise, and the flow control window that the calls of one connection share.
 
 mod bandwidth;
 mod byte_stream;

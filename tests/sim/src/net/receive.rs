@@ -79,17 +79,28 @@ impl FrameReceiver {
 
     async fn next(&mut self) -> Option<Result<Frame<Bytes>, CallError>> {
         let Self { conn, frames, direction, .. } = self;
+        let mut next = None;
         let delivery = async {
-            let arrival = frames.recv().await?;
-            sleep_until(arrival.deliver_at).await;
-            conn.wait_unblocked(*direction).await;
-            Some(arrival)
+            next = frames.recv().await;
+            if let Some(arrival) = &next {
+                sleep_until(arrival.deliver_at).await;
+                conn.wait_unblocked(*direction).await;
+            }
         };
-        let arrival = tokio::select! {
+        let is_reset = tokio::select! {
             biased;
-            () = conn.broken.cancelled() => return Some(Err(reset_error())),
-            arrival = delivery => arrival?,
+            () = conn.broken.cancelled() => true,
+            () = delivery => false,
         };
+        if is_reset {
+            // A process that resumes reads what its socket has received, and only then the reset.
+            next = next.or_else(|| frames.try_recv().ok());
+            if !next.as_ref().is_some_and(|arrival| conn.is_buffered(*direction, arrival.deliver_at)) {
+                return Some(Err(reset_error()));
+            }
+            conn.net.count("read_after_pause");
+        }
+        let arrival = next?;
         if arrival.is_partial {
             *self.conn.last_progress.lock() = Some(Instant::now());
         }

@@ -52,6 +52,8 @@ pub(super) struct NetState {
     swapped_names: Option<(HostId, HostId)>,
     links: BTreeMap<(HostId, HostId), Link>,
     paused: BTreeSet<HostId>,
+    /// The start and the end of each host's latest pause.
+    last_pauses: BTreeMap<HostId, (Instant, Option<Instant>)>,
     /// Whether the calls that ask for a relay are refused.
     pub refuses_relays: bool,
     pub link_faults: LinkFaults,
@@ -255,10 +257,14 @@ impl SimNet {
     /// Holds back or releases all traffic to and from a host.
     pub fn set_paused(&self, host: HostId, paused: bool) {
         let mut state = self.state.lock();
-        match paused {
-            true => state.paused.insert(host),
-            false => state.paused.remove(&host),
-        };
+        if !paused {
+            state.paused.remove(&host);
+            if let Some((_, end @ None)) = state.last_pauses.get_mut(&host) {
+                *end = Some(Instant::now());
+            }
+        } else if state.paused.insert(host) {
+            state.last_pauses.insert(host, (Instant::now(), None));
+        }
         drop(state);
         self.changed.notify_waiters();
     }
@@ -370,6 +376,15 @@ impl SimNet {
     pub(crate) fn is_paused(&self, a: HostId, b: HostId) -> bool {
         let state = self.state.lock();
         state.paused.contains(&a) || state.paused.contains(&b)
+    }
+
+    /// Returns whether a frame of `call` that was due `at` has waited in the socket of a paused receiver.
+    pub(super) fn is_buffered(&self, call: u64, from: HostId, to: HostId, at: Instant) -> bool {
+        let state = self.state.lock();
+        let pause = state.last_pauses.get(&to);
+        pause.is_some_and(|(start, end)| *start <= at && end.is_some_and(|end| at <= end))
+            && state.is_open(from, to)
+            && state.calls.get(&call).is_some_and(|call| !call.dead)
     }
 
     /// Draws the latency of a frame on a link.
