@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// The nanoseconds within which an operation took effect. It ends with [`NEVER`] if there was no reply.
-pub(super) type Interval = Range<u64>;
-pub(super) const NEVER: u64 = u64::MAX;
+pub(crate) type Interval = Range<u64>;
+pub(crate) const NEVER: u64 = u64::MAX;
 
 /// The operations on a queue, without those that have definitely failed.
 #[derive(Default, Debug)]
-pub(super) struct QueueHistory {
+pub(crate) struct QueueHistory {
     pub pushes: BTreeMap<u64, Interval>,
     pub pops: Vec<(u64, Interval)>,
     /// The pops that found nothing, each from the end of its timeout.

@@ -7,7 +7,7 @@
 //!
 //! All keys are in database 3 or above, where no other workload sees them.
 
-mod check;
+pub(crate) mod check;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -136,7 +136,7 @@ fn texts(reply: &Value) -> Vec<&str> {
     }
 }
 
-fn jobs(reply: &Value) -> Vec<u64> {
+pub(crate) fn jobs(reply: &Value) -> Vec<u64> {
     texts(reply).into_iter().filter_map(|text| text.strip_prefix("job")?.parse().ok()).collect()
 }
 

@@ -2,7 +2,8 @@
 //!
 //! A client keeps a connection to one node, and changes to another after a failure. Neither it nor the crate
 //! sends a command twice. An error reply is recorded as definitely not applied, so the checkers test that
-//! claim. A write without a reply has an unknown outcome.
+//! claim. A write without a reply has an unknown outcome. The clients of [`failover`](crate::failover) instead
+//! stay with one node and resend.
 //!
 //! Replies carry no versions, so the `version` checker leaves the keys that these clients write undecided.
 
@@ -172,6 +173,7 @@ pub(crate) struct RedisClient {
     workload: &'static str,
     /// The index of the node in use, modulo their number, and the connection to it if that is idle.
     idle: Mutex<(usize, Option<MultiplexedConnection>)>,
+    changes_nodes: bool,
     rng: Rng,
 }
 
@@ -185,12 +187,18 @@ impl RedisClient {
     ) -> Self {
         Self {
             idle: Mutex::new((rng.index(target.addresses.len()), None)),
+            changes_nodes: true,
             target,
             number,
             stopwatch,
             workload,
             rng,
         }
+    }
+
+    /// Makes the client use only the target's address with the index `node`.
+    pub fn staying_with(self, node: usize) -> Self {
+        Self { idle: Mutex::new((node, None)), changes_nodes: false, ..self }
     }
 
     /// Sends all `actions` without waiting for replies, and returns their history operations in order. They
@@ -266,10 +274,15 @@ impl RedisClient {
 
     /// Sends a pipeline of `commands`, which semicolons separate, and returns the last reply.
     pub async fn run(&self, commands: &str) -> Result<Value, OpOutcome> {
+        self.run_each(commands, None).await.pop().expect("a reply to each command")
+    }
+
+    /// Like [`Self::run`], but returns all replies.
+    pub async fn run_each(&self, commands: &str, timeout: Option<Duration>) -> Vec<Result<Value, OpOutcome>> {
         let parse =
             |text: &str| (Cmd::new().arg(text.split_whitespace().collect::<Vec<_>>()).clone(), Access::Write);
         let commands = commands.split(';').map(parse).collect();
-        self.call(commands, None).await.pop().expect("a reply to each command").0
+        self.call(commands, timeout).await.into_iter().map(|(result, _)| result).collect()
     }
 
     fn random_form(&self, request: &TxnRequest) -> (Form, Vec<Cmd>) {
@@ -380,10 +393,11 @@ impl RedisClient {
     async fn connection(&self, deadline: Instant) -> Result<MultiplexedConnection, OpOutcome> {
         let address = {
             let (node, connection) = &mut *self.idle.lock();
-            if let Some(connection) = connection.take().filter(|_| !self.rng.permille(SWITCH_PER_MILLE)) {
+            let switches = || self.changes_nodes && self.rng.permille(SWITCH_PER_MILLE);
+            if let Some(connection) = connection.take().filter(|_| !switches()) {
                 return Ok(connection);
             }
-            *node += 1;
+            *node += usize::from(self.changes_nodes);
             &self.target.addresses[*node % self.target.addresses.len()]
         };
         let protocol = if self.rng.permille(500) { ProtocolVersion::RESP2 } else { ProtocolVersion::RESP3 };
