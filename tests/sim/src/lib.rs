@@ -18,6 +18,7 @@
 //!                   while the nemesis injects faults                           (nemesis, partition)
 //!   3. healing      remove all faults; clients must make progress again
 //!   4. convergence  replicas must agree; final writes, reads and leak checks   (liveness, idle_checks)
+//!                   with Redis clients, fail one node at a time under them     (failover)
 //!   5. partial      in some seeds, inject faults that spare a quorum and last; (partial_failure)
 //!      failure      the cluster must serve, and report its health truthfully   (availability)
 //!   6. restore      in some seeds, wipe all hosts and restore the last dump    (restore_workload)
@@ -64,6 +65,7 @@ pub mod continuous;
 pub mod counters;
 pub mod disk;
 pub mod equal_deadlines;
+pub mod failover;
 pub mod fault_matrix;
 pub mod final_checks;
 mod growth;

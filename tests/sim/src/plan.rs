@@ -104,6 +104,8 @@ pub struct SimPlan {
     pub watchers: usize,
     /// Whether four of five clients speak the Redis protocol. There are no watchers then.
     pub redis: bool,
+    /// The number of times that one node of the converged cluster fails under Redis clients.
+    pub failovers: u64,
     /// Whether change feeds retain so little that watchers fall behind it.
     pub short_retention: bool,
     /// The minimum and maximum latency of a Raft log write on a healthy disk (see `DiskFaults::sync_ms`).
@@ -191,6 +193,10 @@ pub struct Overrides {
         conflicts_with_all = ["case", "scale", "operator_errors", "users", "loses_quorum", "watchers"]
     )]
     pub redis: bool,
+    /// How often one node of the converged cluster fails under Redis clients that resend their commands. In
+    /// seeds with Redis clients and faults, the default is 2.
+    #[arg(long, requires = "redis", conflicts_with = "continuous")]
+    pub failovers: Option<u64>,
     /// Whether change feeds retain only a few seconds of events.
     #[arg(long)]
     pub short_retention: Option<bool>,
@@ -311,6 +317,7 @@ impl Overrides {
         let numbers = [
             ("scale", self.scale),
             ("faults-ms", self.faults_ms),
+            ("failovers", self.failovers),
             ("clients", self.clients.map(|count| count as u64)),
             ("txn-clients", self.txn_clients.map(|count| count as u64)),
             ("watchers", self.watchers.map(|count| count as u64)),
@@ -389,6 +396,7 @@ impl SimPlan {
         if overrides.redis || (may_use_redis && suits_redis) {
             plan.redis = true;
             plan.workload.uses_gateway = true;
+            plan.failovers = overrides.failovers.unwrap_or(if plan.classes.is_empty() { 0 } else { 2 });
             // Commands that share a commit leave one event for each key, which the checker takes for a loss.
             plan.watchers = 0;
         }
@@ -482,6 +490,7 @@ impl SimPlan {
             balances: false,
             scale: false,
             redis: false,
+            failovers: 0,
             disk_loss_host: rng.range(1, nodes),
             admin_interval: Duration::from_millis(50)
                 ..Duration::from_millis(rng.one_of(&[300, 1_500, 5_000])),
@@ -545,6 +554,7 @@ impl SimPlan {
             entry("restore", self.restores.to_string()),
             entry("clients", format!("{} and {} administrators", self.clients, self.admins)),
             entry("Redis clients", self.redis.to_string()),
+            entry("failovers", self.failovers.to_string()),
             entry("transaction clients", self.txn_clients.to_string()),
             entry("watchers", format!("{}, short retention: {}", self.watchers, self.short_retention)),
         ])

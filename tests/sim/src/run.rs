@@ -267,6 +267,7 @@ async fn run_phases(
     run_status::enter_phase("final convergence");
     Box::pin(crate::balancing::wait_until_stopped(world, &client)).await?;
     wait_for_convergence(world, &client).await?;
+    Box::pin(crate::failover::run(world, &client)).await?;
     idle_checks::wait_for_polls_to_end(world).await;
     Box::pin(idle_checks::check_leaks(world)).await;
     if plan.partial_failure {

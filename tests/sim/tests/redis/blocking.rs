@@ -182,11 +182,6 @@ fn wait_survives_moves_and_shutdowns_and_a_failed_leader_loses_no_element() {
                 3 => world.pause(3),
                 _ => assert!(world.stop(3)),
             }
-            if matches!(round, 1 | 3) {
-                // The consumer's node cannot know whether node 3 has moved an element.
-                assert_eq!(consumer.read_line().await, "");
-                consumer = block(world, "BLMOVE q taken LEFT RIGHT 0").await;
-            }
             assert_eq!(writer.run("RPUSH q job").await, ":1");
             sleep(Duration::from_secs(5)).await;
             assert_eq!(received(&mut consumer).await, "job", "round {round}");

@@ -123,19 +123,20 @@ fn forwarded_reply_may_exceed_the_size_of_a_request() {
 }
 
 #[test]
-fn failure_of_the_home_repeats_no_write() {
+fn failure_of_the_home_repeats_no_write_and_closes_no_connection() {
     for pauses in [false, true] {
         with_cluster(async |world, _| {
-            let fail =
-                async || if pauses { world.pause(3) } else { assert!(world.crash(3, Crash::PowerCut)) };
-            let (earlier, closed) = increment_around(world, fail).await;
-            assert!(closed > 0, "no write was in flight");
-            let (later, closed_later) = increment(world, |count| count < 20).await;
-            assert_eq!(closed_later, 0);
-            run::heal(world);
-            let acknowledged = [earlier, later].concat();
-            assert!(acknowledged.is_sorted_by(|first, second| first < second));
-            assert!(acknowledged.last() <= Some(&(acknowledged.len() as u64 + closed)));
+            let fail = async || {
+                if pauses {
+                    world.pause(3)
+                } else {
+                    assert!(world.crash(3, Crash::PowerCut))
+                }
+                sleep(Duration::from_secs(3)).await;
+                run::heal(world);
+            };
+            let (replies, closed) = increment_around(world, fail).await;
+            assert_eq!((&replies, closed), (&Vec::from_iter(1..=replies.len() as u64), 0));
         });
     }
 }

@@ -3,6 +3,7 @@
 use flotilla_sim::runner::SeedSummary;
 
 mod blocking;
+mod failover;
 mod forwarding;
 mod keep_alive;
 pub mod keyspace;
@@ -36,6 +37,9 @@ fn redis_clients_keep_program_order_under_faults_and_moves() {
         "redis_queues_timeouts",
         "redis_queues_wake_ups",
         "redis_queues_scratch_writes",
+        "redis_failover_brpop",
+        "redis_failover_multi",
+        "fault_failover",
         "pages_kept",
         "moves",
         "crashes",
@@ -64,6 +68,17 @@ fn partly_expired_deadline_is_detected() {
     let is_detected = |seed| {
         let summary = run_seed(seed, "--no-faults --admins 0 --mutant txn-ignores-deadlines");
         format!("{:?}", summary.violations).contains("expire in sets")
+    };
+    assert!((1..=8).any(is_detected), "no seed detected the mutant");
+}
+
+#[test]
+fn forwarded_write_that_applies_twice_is_detected() {
+    let flags = "--redis --no-faults --migrates false --clients 1 --txn-clients 0 --admins 0 --faults-ms 500";
+    let is_detected = |seed| {
+        let summary =
+            crate::run_seed(&format!("--seed {seed} {flags} --failovers 3 --mutant forward-without-id"));
+        format!("{:?}", summary.violations).contains("an increment was doubled")
     };
     assert!((1..=8).any(is_detected), "no seed detected the mutant");
 }
