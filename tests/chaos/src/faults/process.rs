@@ -39,6 +39,7 @@ pub(super) async fn inject(
         }
         FaultClass::KillAtSyscall => crash_points::kill_at_syscall(ctx, rng, hold).await,
         FaultClass::KillDuringInstall => crash_points::kill_during_snapshot_install(ctx, rng, hold).await,
+        FaultClass::Pause if ctx.victim.lock().is_some() => pause(ctx, ctx.pick_node(rng), hold).await,
         FaultClass::Pause => pause(ctx, ctx.pick_node(rng), rng.duration(PAUSE_MIN..PAUSE_MAX)).await,
         _ => rolling_restart(ctx).await,
     }

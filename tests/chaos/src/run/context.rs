@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::liveness;
-use super::observed::{Observer, VICTIM};
+use super::observed::Observer;
 use super::recorder::HistoryRecorder;
 use crate::faults::FaultClass;
 use crate::host::cleanup::RunTag;
@@ -47,6 +47,8 @@ pub(crate) struct RunContext {
     pub claimed: Arc<Mutex<BTreeSet<u64>>>,
     /// The keys that the `overload` fault has used. They are read back at the end of the run.
     pub keys: Mutex<Vec<String>>,
+    /// The node that every fault of one node hits, instead of a random one.
+    pub victim: Mutex<Option<u64>>,
     /// Set in an [`ObservedCluster`](crate::ObservedCluster), where it decides how long a fault lasts.
     pub observer: Option<Observer>,
 }
@@ -83,10 +85,10 @@ impl RunContext {
     }
 
     /// Picks a node to inject a fault into: with 60% probability the leader of a random group, otherwise any
-    /// node that hosts a replica. An observed fault always hits the same node.
+    /// node that hosts a replica. [`Self::victim`] overrides that.
     pub fn pick_node(&self, rng: &Rng) -> u64 {
-        if self.is_observed() {
-            return VICTIM;
+        if let Some(victim) = *self.victim.lock() {
+            return victim;
         }
         let status = self.cluster_status();
         let mut groups = status.groups();

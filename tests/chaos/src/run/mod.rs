@@ -5,6 +5,7 @@
 //!     --> start the client, transaction, lock, queue, admin and migration workloads
 //!     --> inject episodes of faults until the time is up   (nemesis, usage)
 //!     --> with two builds: roll back, upgrade, finalize    (upgrade)
+//!     --> with Redis clients: fail one node at a time      (failover)
 //!     --> wait for recovery and convergence, read all keys (final_checks)
 //!     --> check the history, invariants and throughput     (verdict, availability)
 //! ```
@@ -13,6 +14,7 @@ mod applications;
 pub(crate) mod availability;
 pub(crate) mod context;
 mod dumps;
+mod failover;
 mod final_checks;
 pub(crate) mod liveness;
 pub(crate) mod migrations;
@@ -171,11 +173,14 @@ async fn run_workload(
         None => Default::default(),
     };
     let finishing = applications.finish(&ctx.recorder, options.recovery_timeout);
-    let (load_stats, (), rounds) = tokio::join!(load.stop(), txns.stop_writers(), finishing);
+    let (load_stats, (), mut rounds) = tokio::join!(load.stop(), txns.stop_writers(), finishing);
     if options.old_binary.is_some()
         && let Err(error) = Box::pin(upgrade::run(ctx, options, params.workload_options(options))).await
     {
         ctx.recorder.violation("upgrade", &format!("{error:#}"));
+    }
+    if let Some(redis) = &cluster.redis {
+        rounds.insert("failover".to_owned(), failover::run(ctx, redis, &params.classes, options.seed).await);
     }
     let keys = [load_stats.keys.clone(), ctx.take_keys()].concat();
     Box::pin(final_checks::check_final_state(ctx, client_factory, poller, params.shards, keys)).await;

@@ -28,14 +28,14 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
 use super::setup::{self, RunParams, RunningCluster};
-use super::verdict;
+use super::{failover, verdict};
 use crate::ChaosOptions;
 use crate::faults::FaultClass;
 use crate::host::capabilities::HostCapabilities;
 use crate::host::cleanup::{CleanupGuard, RunTag};
 
 /// The node that faults of one node hit.
-pub(crate) const VICTIM: u64 = 1;
+const VICTIM: u64 = 1;
 /// Each group, with the node that leads it when a fault starts.
 const LEADERS: [(u64, u64); 3] = [(0, 2), (1, VICTIM), (2, 4)];
 /// How often to try a fault that depends on timing, such as a kill during a snapshot install.
@@ -111,6 +111,7 @@ impl ObservedCluster {
         let mut cluster = Box::pin(setup::start_cluster(&options, &params, &cleanup.0)).await?;
         let (observer, active_faults) = mpsc::channel(1);
         cluster.ctx.observer = Some(observer);
+        *cluster.ctx.victim.get_mut() = Some(VICTIM);
         Ok(Self {
             _load: Workload::start(params.workload_options(&options), &cluster.client_factory),
             cluster,
@@ -128,6 +129,15 @@ impl ObservedCluster {
     /// Returns the addresses for Redis clients, in the order of the node ids.
     pub fn redis_endpoints(&self) -> Vec<String> {
         self.cluster.ctx.nodes.redis_endpoints()
+    }
+
+    /// Returns a key that starts with `prefix` and belongs to group 1, whose leader the faults hit.
+    ///
+    /// # Errors
+    /// Fails if the controller is unavailable.
+    pub async fn key_of_victim(&self, prefix: &str) -> Result<String> {
+        let config = self.cluster.ctx.client.admin().query(None).await?.config.unwrap_or_default();
+        Ok(failover::key_of_group(prefix, &config.shards, GroupId(1)))
     }
 
     /// Returns what each node has logged since the latest fault started, in the order of the node ids.

@@ -291,6 +291,7 @@ pub(crate) async fn start_cluster(
         recovery_timeout: options.recovery_timeout,
         claimed: Arc::default(),
         keys: Mutex::default(),
+        victim: Mutex::default(),
         observer: None,
     };
     if !ctx.wait_healthy(BOOTSTRAP_TIMEOUT).await {

@@ -19,6 +19,7 @@ async fn run_with_redis_clients(faults: &str, args: &[&str]) -> Value {
     }
     assert!(report["admin_changes"].as_u64() > Some(0), "no admin operation committed: {report}");
     assert!(report["rounds"]["pubsub"].as_u64() > Some(0), "{report}");
+    assert!(report["rounds"]["failover"].as_u64() > Some(0), "{report}");
     assert!(report["rounds"]["queues"].as_u64() > Some(0), "{report}");
     for checker in ["wgl", "append", "list-append", "bank", "watch"] {
         let mut verdicts = report["verdicts"].as_array().into_iter().flatten().filter_map(Value::as_str);

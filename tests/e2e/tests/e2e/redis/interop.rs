@@ -2,6 +2,7 @@
 //! libraries. `scripts/valkey-suite` also runs Valkey's own tests.
 
 mod applications;
+mod failover;
 
 use std::collections::BTreeSet;
 use std::fs::File;
