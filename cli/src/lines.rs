@@ -44,7 +44,8 @@ const BUFFER_BYTES: usize = 256 * 1024;
 /// How to read lines that `flotilla export` did not write.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
-    /// Refuse backslashes, quoted fields and a header row, because their meaning depends on the tool
+    /// Refuse backslashes, quoted fields and a first line of `key` and `value`, because their meaning depends
+    /// on the tool. Any other header row is imported as a key
     Auto,
     /// A backslash starts an escape sequence, as in the output of `flotilla scan`; quotes are data
     Escaped,

@@ -91,7 +91,8 @@ pub enum CtlCommand {
         after_help = "Prints the plan, then moves the shards in batches and waits for each batch. The plan \
             is valid only for the config that it was computed from, so the command fails if the config is \
             changed concurrently. The cluster settings rebalance-tolerance-percent and moves-max set the \
-            accepted imbalance and the size of a batch."
+            accepted imbalance and the size of a batch. If shards are moving or have just moved, the command \
+            first waits for up to 30 seconds, or --timeout if that is longer."
     )]
     Rebalance(rebalance::RebalanceArgs),
     /// Show the effective cluster settings, or change them

@@ -1,6 +1,6 @@
 //! `flotilla ctl rebalance`: fetches a plan from the controller, prints it, and executes it in batches.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use flotilla_client::Client;
@@ -12,6 +12,10 @@ use super::settle;
 use crate::GlobalArgs;
 use crate::table::{self, format_bytes, table};
 use crate::{duration, exit, output};
+
+/// The least time to wait for a plan. It covers several of the groups' load reports.
+const PLAN_WAIT_MIN: Duration = Duration::from_secs(30);
+const PLAN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `flotilla ctl rebalance`.
 #[derive(clap::Args, Clone, Debug)]
@@ -26,10 +30,7 @@ pub struct RebalanceArgs {
 
 /// Runs `flotilla ctl rebalance`.
 pub async fn run(global: &GlobalArgs, client: &Client, args: RebalanceArgs) -> Result<()> {
-    let plan = client.admin().plan_rebalance(0).await?;
-    if !plan.refusal.is_empty() {
-        return Err(exit::failure(format!("cannot plan a rebalance: {}", plan.refusal)));
-    }
+    let plan = wait_for_plan(global, client).await?;
     if args.dry_run || plan.moves.is_empty() {
         return print_plan(global, &plan, 0);
     }
@@ -61,6 +62,24 @@ pub async fn run(global: &GlobalArgs, client: &Client, args: RebalanceArgs) -> R
         }
     }
     if global.json { print_plan(global, &plan, moved) } else { Ok(()) }
+}
+
+/// Asks for a plan until there is one. The controller has none while shards move, or until every group has
+/// reported the load of its shards.
+async fn wait_for_plan(global: &GlobalArgs, client: &Client) -> Result<PlanRebalanceResponse> {
+    let started = Instant::now();
+    let mut plan = client.admin().plan_rebalance(0).await?;
+    if !plan.refusal.is_empty() && !global.json {
+        output::stderr_line("waiting until no shard moves and every group has reported its load");
+    }
+    while !plan.refusal.is_empty() {
+        if started.elapsed() >= global.timeout.max(PLAN_WAIT_MIN) {
+            return Err(exit::failure(format!("cannot plan a rebalance: {}", plan.refusal)));
+        }
+        tokio::time::sleep(PLAN_POLL_INTERVAL).await;
+        plan = client.admin().plan_rebalance(0).await?;
+    }
+    Ok(plan)
 }
 
 fn print_plan(global: &GlobalArgs, plan: &PlanRebalanceResponse, moved: usize) -> Result<()> {

@@ -32,8 +32,8 @@ use crate::{connect, duration, exit, output, table};
         In an export and with --format escaped, \\\\, \\t, \\n, \\r and \\xNN encode a backslash, a tab, a \
         newline, a carriage return and the byte NN.\n\n\
         A file is checked completely before the first write. A pipe cannot be, so the lines before a \
-        malformed one are written. Each batch is retried until --timeout. It is safe to import the same \
-        file again.\n\n\
+        malformed one are written. Each batch is retried until --timeout. Importing a file again \
+        completes it, but also overwrites or deletes what clients have written to its keys since.\n\n\
         A URL, redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] or rediss:// for TLS, copies all databases \
         of that server, or the named one, and then compares every key. Stop its writers first. The password \
         may also be in REDISCLI_AUTH."

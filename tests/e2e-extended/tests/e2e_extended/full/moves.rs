@@ -294,12 +294,12 @@ async fn rebalance_equalizes_group_sizes() {
     assert!(moved_fraction.is_some_and(|fraction| (0.4..0.6).contains(&fraction)), "{plan}");
     let before = cluster.config(&client).await;
     let output = cluster.flotilla(&["ctl", "rebalance"]).await.expect(0, &["shards moved"]);
+    // The shards have just moved, so this command has to wait for their new owner's report.
+    let next_plan =
+        cluster.flotilla(&["--json", "ctl", "rebalance", "--dry-run"]).await.expect(0, &[]).json();
     let balanced = cluster.wait_settled(&client).await;
     assert!(balanced.num > before.num, "{}", output.stdout);
-    assert!(
-        dry_run_rebalance().await["moves"].as_array().is_some_and(Vec::is_empty),
-        "nothing is left to move"
-    );
+    assert!(next_plan["moves"].as_array().is_some_and(Vec::is_empty), "nothing is left to move");
     assert_get_all(&client, &data).await;
     cluster.finish().await;
 }
