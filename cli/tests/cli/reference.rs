@@ -62,8 +62,12 @@ fn cluster_settings() -> String {
         | Setting | Default | Description |\n|---|---|---|\n"
         .to_owned();
     for setting in SETTINGS {
-        let default = Unit::of_setting(setting).format(setting.default);
-        text += &format!("| `{}` | `{default}` | {} |\n", setting.name, setting.description);
+        let default = match setting.name {
+            "replicas" => "`3` after `flotilla init`".to_owned(),
+            "groups-per-node" | "auto-rebalance" => "`1` after a plain `flotilla init`".to_owned(),
+            _ => format!("`{}`", Unit::of_setting(setting).format(setting.default)),
+        };
+        text += &format!("| `{}` | {default} | {} |\n", setting.name, setting.description);
     }
     text
 }

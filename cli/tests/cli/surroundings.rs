@@ -9,14 +9,14 @@ use crate::{EXIT_FAILURE, assert_fails};
 
 #[test]
 fn documented_shares_of_the_memory_limit_are_those_of_a_node() {
-    let page = include_str!("../../../wiki/Operations.md");
+    let page = include_str!("../../../wiki/Limits.md");
     for share in Share::ALL.map(Share::name) {
         let sizes = [256_usize << 20, 1 << 30, 16 << 30].map(|memory_limit_bytes| {
             let budgets = budgets(&NodeSettings { memory_limit_bytes, ..NodeSettings::default() });
             (budgets[&format!("{share}-bytes")] >> 20).to_string()
         });
         let row = format!("| `{share}` | {} |", sizes.join(" | "));
-        assert!(page.contains(&row), "wiki/Operations.md lacks the row {row}");
+        assert!(page.contains(&row), "wiki/Limits.md lacks the row {row}");
     }
 }
 

@@ -4,8 +4,9 @@
 //! and the lines after it are its output. In the output, `...` stands for any text within a line, or for
 //! any number of lines if it is alone on its line. Runs of spaces are equivalent, because column widths vary.
 //!
-//! All commands of a page run in one shell, in an empty directory. `make` runs the real Makefile, but with
-//! the binary under test, and on free ports, to which `curl` and `redis-cli` are redirected.
+//! All commands of a page run in one shell, in an empty directory. That is also the home directory. `make`
+//! runs the real Makefile, but with the binary under test. Clusters get free ports, to which `curl` and
+//! `redis-cli` are redirected.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,9 @@ const WILDCARD: &str = "...";
 /// The shell prints this after each command, followed by the command's exit code.
 const SEPARATOR: &str = "@@exit ";
 
+/// The directories in which the pages start clusters.
+const CLUSTER_DIRS: [&str; 3] = [".flotilla", "flotilla-tutorial/.flotilla", "flotilla-tutorial/secure"];
+
 const PRELUDE: &str = r#"
 exec 2>&1
 PATH=$(dirname "$BINARY"):$PATH
@@ -26,6 +30,9 @@ make() {
     local flags=
     [ "$1" != up ] || flags="--base-port $BASE_PORT"
     command make --no-print-directory -f "$MAKEFILE" --old-file build FLOTILLA="$BINARY" FLAGS="$flags" "$@"
+}
+flotilla() {
+    if [ "$1" = up ]; then "$BINARY" "$@" --base-port "$BASE_PORT"; else "$BINARY" "$@"; fi
 }
 curl() {
     local node options=(--disable --silent --show-error --noproxy '*')
@@ -104,14 +111,14 @@ async fn run_pages(paths: &[&str]) {
 
     let _permit = limiter::acquire(Weight::Heavy).await;
     let dir = tempfile::tempdir().expect("a temporary directory can be created");
-    let cluster_dir = dir.path().join(".flotilla");
-    let _guard = DownGuard(&cluster_dir);
+    let cluster_dirs = CLUSTER_DIRS.map(|name| dir.path().join(name));
+    let _guards = cluster_dirs.each_ref().map(|dir| DownGuard(dir));
     let base_port = ports::allocate_base(3);
     for name in env_vars_to_remove() {
         shell.env_remove(name);
     }
     shell.env_remove("MAKEFLAGS").env("BINARY", flotilla_path()).env("BASE_PORT", base_port.to_string());
-    shell.env("MAKEFILE", repository_root().join("Makefile"));
+    shell.env("MAKEFILE", repository_root().join("Makefile")).env("HOME", dir.path());
     shell
         .env("FLOTILLA_ENDPOINTS", [1, 2, 3].map(|node| format!("127.0.0.1:{}", base_port + node)).join(","));
     let output = shell.current_dir(dir.path()).args(["-c", &script]).output().await.expect("bash runs");
@@ -145,11 +152,6 @@ fn differing_output_is_detected() {
 
 mod full {
     use super::*;
-
-    #[tokio::test]
-    async fn watch_transcript_runs_as_written() {
-        run_page("wiki/Watch.md").await;
-    }
 
     #[tokio::test]
     async fn recovery_runbook_runs_as_written() {

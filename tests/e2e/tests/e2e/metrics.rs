@@ -22,9 +22,6 @@ struct Page {
     series: BTreeMap<String, f64>,
 }
 
-/// The type and the label names of each metric.
-type Families = BTreeMap<String, (String, BTreeSet<String>)>;
-
 impl Page {
     async fn scrape(cluster: &Cluster, node: u64) -> Self {
         let (status, text) = cluster.http(node, "GET /metrics", "").await;
@@ -60,27 +57,54 @@ impl Page {
         nonzero.filter_map(|(name, value)| Some(format!("{} {value}", name.strip_prefix(prefix)?))).collect()
     }
 
-    fn families(&self) -> Families {
-        let types = self.text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
-        let family = |(name, kind): (&str, &str)| {
-            let name = name.trim_start_matches("flotilla_");
-            let sampled = if kind == "histogram" { format!("{name}_count{{") } else { format!("{name}{{") };
-            let sets = self.series.keys().filter_map(|series| series.strip_prefix(&sampled));
-            let labels = sets.flat_map(|set| set.split(',')).map(|pair| pair.split('=').next().unwrap());
-            (name.to_owned(), (kind.to_owned(), labels.map(str::to_owned).collect()))
+    /// Returns the table of `wiki/Metrics.md`.
+    fn table(&self) -> String {
+        let comments = |kind: &'static str| {
+            let lines = self.text.lines().filter_map(move |line| line.strip_prefix(kind)?.split_once(' '));
+            lines.map(|(name, text)| (name.trim_start_matches("flotilla_"), text))
         };
-        types.map(family).collect()
+        let help: BTreeMap<&str, &str> = comments("# HELP ").collect();
+        let mut table = "| Metric | Type | Labels | Meaning |\n|---|---|---|---|\n".to_owned();
+        for (name, kind) in comments("# TYPE ") {
+            let labels =
+                self.labels(&if kind == "histogram" { format!("{name}_count") } else { name.into() });
+            table += &format!("| `{name}` | {kind} | {labels} | {} |\n", help[name]);
+        }
+        table
+    }
+
+    /// Lists the labels of a metric, with the values of those that have a fixed set of them.
+    fn labels(&self, metric: &str) -> String {
+        const ENUMERATED: [&str; 8] =
+            ["certificate", "db", "kind", "outcome", "phase", "reason", "state", "step"];
+        let prefix = format!("{metric}{{");
+        let sets = self.series.keys().filter_map(|series| series.strip_prefix(&prefix)?.strip_suffix('}'));
+        let mut labels = BTreeMap::<&str, BTreeSet<&str>>::new();
+        for (label, value) in sets.flat_map(|set| set.split(',')).filter_map(|pair| pair.split_once('=')) {
+            labels.entry(label).or_default().insert(value);
+        }
+        let describe = |(label, values): (&str, BTreeSet<&str>)| {
+            if ENUMERATED.contains(&label) {
+                format!("`{label}` ({})", Vec::from_iter(values).join(", "))
+            } else {
+                format!("`{label}`")
+            }
+        };
+        labels.into_iter().map(describe).collect::<Vec<_>>().join(", ")
     }
 }
 
-fn documented_families() -> Families {
-    let rows = include_str!("../../../../wiki/Metrics.md").lines().filter(|line| line.starts_with("| `"));
-    rows.map(|row| {
-        let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
-        let labels = cells[3].split(", ").filter(|label| !label.is_empty()).map(str::to_owned);
-        (cells[1].to_owned(), (cells[2].to_owned(), labels.collect()))
-    })
-    .collect()
+/// Checks that `wiki/Metrics.md` ends with the table of `page`. The text before it is written by hand.
+fn assert_documented(page: &Page) {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../wiki/Metrics.md");
+    let text = std::fs::read_to_string(path).unwrap();
+    let expected = format!("{}\n{}", text.split_once("\n| ").unwrap().0, page.table());
+    if std::env::var("UPDATE_GOLDENFILES").is_ok_and(|value| value == "1") {
+        std::fs::write(path, &expected).unwrap();
+    }
+    let actual = std::fs::read_to_string(path).unwrap();
+    let difference = actual.lines().zip(expected.lines()).find(|(actual, expected)| actual != expected);
+    assert!(actual == expected, "run this test with UPDATE_GOLDENFILES=1; {path} differs at {difference:?}");
 }
 
 /// Checks the page with `promtool`, and that the tool does find a broken convention.
@@ -322,13 +346,8 @@ mod interop {
             if page.text.contains("flotilla_follower_lag_entries{") { Ok(page) } else { Err(page.text) }
         })
         .await;
+        assert_documented(&page);
         assert_promtool_accepts(&page);
-        let served = page.families();
-        let documented = documented_families();
-        assert!(documented.len() > 50, "the table was not found");
-        for name in served.keys().chain(documented.keys()) {
-            assert_eq!(served.get(name), documented.get(name), "{name} on the page and in wiki/Metrics.md");
-        }
         let days_left = |certificate: &str| {
             let expiry =
                 page.get(&format!("certificate_expiry_timestamp_seconds{{certificate={certificate}}}"));

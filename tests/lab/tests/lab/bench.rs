@@ -75,7 +75,7 @@ fn published_plots_are_drawn_from_the_published_results() {
             Some(file.expect("an entry").file_name().to_str()?.strip_suffix(".svg")?.to_owned())
         })
         .collect();
-    assert!(names.contains("comparison"), "{names:?}");
+    assert!(names.contains("scaling"), "{names:?}");
     for name in &names {
         let original = published.join(name).with_extension("json");
         let copy = dir.path().join(name).with_extension("json");

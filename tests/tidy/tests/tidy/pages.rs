@@ -41,7 +41,7 @@ fn links(page: &str) -> Vec<(String, String)> {
 }
 
 /// Returns whether a heading of `page` has this anchor, which GitHub derives by dropping the punctuation.
-fn has_anchor(page: &str, anchor: &str) -> bool {
+pub fn has_anchor(page: &str, anchor: &str) -> bool {
     prose(page).lines().filter(|line| line.starts_with('#')).any(|line| {
         let heading = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
         heading.chars().filter(|c| c.is_alphanumeric() || ['-', '_'].contains(c)).eq(anchor.chars())

@@ -1,5 +1,7 @@
 //! Follows `wiki/Undo-a-mistake.md`, with an outage of the bucket before the mistake.
 
+use std::time::Duration;
+
 use flotilla_e2e::cluster::Cluster;
 use flotilla_e2e::migration_fixture::{TIMEOUT, TestStore};
 use flotilla_e2e::raw_requests::now_ms;
@@ -30,6 +32,8 @@ async fn keys_deleted_by_mistake_are_restored_with_the_writes_of_a_bucket_outage
     store.kill();
     let orders = make_rows("orders/", 200, 200);
     put_all(&client, &orders).await;
+    let ttl = Duration::from_secs(86_400);
+    client.expire("orders/000007", ttl).await.expect("the TTL is set");
     page.run_until(&cluster, "status", "the last attempt failed").await;
     client.delete("customers/000007").await.expect("writes go on");
     store.restart();
@@ -49,9 +53,12 @@ async fn keys_deleted_by_mistake_are_restored_with_the_writes_of_a_bucket_outage
     page.run(&restored, "init").await.expect(0, &[]);
     page.run(&restored, "--at").await.expect(0, &["restored the state of"]);
     assert_scan(&restored.client().await, "", &before).await;
-    page.run(&restored, "scan").await.expect(0, &[]);
+    page.run(&restored, "export").await.expect(0, &[]);
+    page.run(&restored, "grep").await.expect(0, &[]);
     page.run(&cluster, "import").await.expect(0, &[]);
     assert_scan(&client, "", &before.into_iter().chain(later).collect()).await;
+    let order = client.read("orders/000007").await.expect("the read succeeds");
+    assert!(order.ttl.is_some_and(|left| left < ttl), "{order:?}");
     page.finish();
     restored.finish().await;
     cluster.finish().await;
