@@ -98,7 +98,7 @@ class Cluster:
         ca, cert, key = standby.root
         flags = ["--to", standby.env["FLOTILLA_ENDPOINTS"], "--to-ca-cert", ca, "--to-cert", cert, "--to-key", key]
         self.run(NEW, "migration", "cutover", *flags)
-        self.refuses("fenced", OLD, "put", "late", "write")
+        self.refuses("fenced", OLD, "ctl", "join", "9=1")
 
     def check(self, expected):
         """Checks that the cluster has every write in `expected` once, and that its replicas are identical."""
@@ -208,24 +208,20 @@ with cleanup:
         for node in source.nodes:
             source.restart(node, NEW)
 
-        step("before finalize, new features are refused or behave as they did")
+        step("before finalize, the previous release's features keep working")
         source.wait_for_status("flotilla ctl finalize")
-        source.refuses("flotilla ctl finalize", NEW, "ctl", "move", 0, "--release")
         source.run(NEW, "ctl", "move", 0, 2, "--wait")
-        assert json.loads(source.run(NEW, "ctl", "query", "--json"))["pinned"] == []
+        assert len(json.loads(source.run(OLD, "ctl", "query", "--json"))["pinned"]) == 1
+        source.run(NEW, "ctl", "move", 0, "--release")
         source.run(NEW, "lock", "other-lock", "--", "true")
-        try:
-            source.redis().eval(MANY_KEYS, 0)
-            raise AssertionError("a large script needs the new cluster version")
-        except redis.ResponseError as error:
-            assert "flotilla ctl finalize" in str(error), error
+        source.redis().eval(MANY_KEYS, 0)
         new_backup = back_up(source, NEW, "new-backup")
         standby.follow(continuous)
 
         step("the standby is upgraded and finalized, and then its source")
         standby.restart(1, NEW)
         for cluster in (standby, source):
-            cluster.run(NEW, "ctl", "finalize")
+            assert json.loads(cluster.run(NEW, "ctl", "finalize", "--json"))["changed"]
         source.redis().eval(MANY_KEYS, 0)
         source.run(NEW, "ctl", "move", 0, 1, "--wait")
         source.run(NEW, "ctl", "move", 0, "--release")

@@ -8,13 +8,13 @@
 
 set -euo pipefail
 
-# Release 0.1.0.
-readonly COMMIT=b39185d181223f13f285f66af8520b63723f0c4f
+# Release 0.2.0.
+readonly COMMIT=2edea6961c3d71e4281bea3c7bf7acb1d9b6341a
 
 TARGET=$(realpath -m "${1:?usage: scripts/test-upgrade.sh TARGET [CHAOS_FLAGS...]}")
 shift
 readonly TARGET NEW=$TARGET/debug SOURCE=$TARGET/previous/$COMMIT
-readonly OLD=$SOURCE/target/release
+readonly OLD=$SOURCE/target/debug
 PYTHON=$(scripts/tool.sh python)
 
 if [ ! -d "$SOURCE" ]; then

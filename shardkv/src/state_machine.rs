@@ -298,6 +298,14 @@ impl StateMachine for ShardKv {
         command.kind.as_ref().map_or(FIRST, crate::cluster_version::required_version)
     }
 
+    fn may_be_large(command: &Command) -> bool {
+        match &command.kind {
+            Some(Kind::Write(write)) => write.op.as_ref().and_then(Op::large_txn).is_some(),
+            Some(Kind::Prepare(prepare)) => prepare.part.is_large(),
+            _ => false,
+        }
+    }
+
     fn after_outage(&self, outage: Outage) -> Option<Command> {
         Some(Command { kind: Some(Kind::GracePeriod(self.grace_period_after(outage)?)) })
     }

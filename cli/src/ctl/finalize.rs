@@ -20,12 +20,15 @@ pub async fn run(global: &GlobalArgs, client: &Client) -> Result<()> {
     let config = config.ok_or_else(|| exit::failure("the cluster is not initialised; run flotilla init"))?;
     let registry = admin.registry().await?;
     // If only some nodes are upgraded, the controller's refusal names the others.
-    let is_due = registry.nodes.iter().any(|node| node.cluster_version_max > config.cluster_version);
-    let version = config.cluster_version + u32::from(is_due);
-    if is_due {
-        let committed = admin.finalize(version).await?;
+    let highest = registry.nodes.iter().map(|node| node.cluster_version_max).max();
+    let version = highest.unwrap_or(0).max(config.cluster_version);
+    let is_due = version > config.cluster_version;
+    // There is more than one step only if the cluster has skipped a release.
+    for next in config.cluster_version + 1..=version {
+        let committed = admin.finalize(next).await?;
         settle::wait_until_settled(global, committed.config, &[], Some(global.timeout)).await?;
-    } else {
+    }
+    if !is_due {
         // An earlier run may have timed out before every group had switched.
         let groups = registry.groups.iter().filter(|it| it.gid != 0 && it.state() != GroupState::TornDown);
         let slowest = admin.query(groups.map(|group| group.settled).min()).await?.config;

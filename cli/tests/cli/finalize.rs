@@ -13,7 +13,7 @@ use flotilla_types::{ClusterId, NodeId};
 
 use crate::{EXIT_FAILURE, EXIT_SUCCESS, EXIT_UNREACHABLE, run};
 
-const NEXT: SupportedVersions = SupportedVersions { min: SUPPORTED.max, max: SUPPORTED.max + 1 };
+const NEXT: SupportedVersions = SupportedVersions { max: SUPPORTED.max + 1, ..SUPPORTED };
 
 async fn retry<T, E: Debug>(attempt: impl AsyncFn() -> Result<T, E>) -> T {
     let started = Instant::now();
@@ -72,7 +72,7 @@ async fn repeated_finalize_succeeds_only_once_every_group_has_switched() {
     assert_eq!(refused.code, EXIT_FAILURE, "{}", refused.err);
     assert!(refused.err.contains("not finalized, because node 2"), "{}", refused.err);
     let text = run(&["status", "--endpoints", &endpoint]).out;
-    assert!(text.contains(&format!(", cluster version {}\n", NEXT.min)), "{text}");
+    assert!(text.contains(&format!(", cluster version {}\n", SUPPORTED.max)), "{text}");
     let json = run(&["status", "--json", "--endpoints", &endpoint]).out;
     let status: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(status["nodes"][1]["cluster_version_max"], NEXT.max, "{status}");

@@ -1,9 +1,9 @@
 //! The cluster version, which lets two releases run together.
 //!
 //! It is a field of every [config](crate::ShardConfig), so the replicas of a group switch at the same log
-//! index. Only `flotilla ctl finalize` raises it. Until then, a new build must behave like its predecessor.
-//! Afterwards, each replica takes a snapshot and purges the earlier version's entries, so a release never
-//! applies entries that are older than its predecessor's. `CONTRIBUTING.md` has the rules.
+//! index. `flotilla ctl finalize` raises it. Until then, a new build must behave like its predecessor.
+//! Every release applies the entries of all earlier versions, so that any stored data opens, but it runs only
+//! beside nodes of its predecessor. `CONTRIBUTING.md` has the rules.
 
 use crate::EngineError;
 
@@ -16,8 +16,11 @@ pub const FIRST: u32 = 1;
 /// The cluster version of release 0.2.0.
 pub const SECOND: u32 = 2;
 
-/// The cluster versions of this build: the previous release's and its own.
-pub const SUPPORTED: SupportedVersions = SupportedVersions { min: FIRST, max: SECOND };
+/// The cluster version of the release after 0.2.0.
+pub const THIRD: u32 = 3;
+
+/// The cluster versions of this build. The lowest never changes.
+pub const SUPPORTED: SupportedVersions = SupportedVersions { min: FIRST, max: THIRD };
 
 /// Returns whether a change of the cluster version is that of `finalize`, and not a first config.
 pub fn is_finalization(before: u32, after: u32) -> bool {
@@ -34,6 +37,11 @@ pub struct SupportedVersions {
 }
 
 impl SupportedVersions {
+    /// Returns the highest version of the previous release, which is the oldest that can run beside this one.
+    pub const fn previous(self) -> u32 {
+        self.max.saturating_sub(1)
+    }
+
     /// Checks that the cluster version `found` is in this range.
     ///
     /// # Errors

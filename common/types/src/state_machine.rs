@@ -90,6 +90,12 @@ pub trait StateMachine:
         crate::cluster_version::FIRST
     }
 
+    /// Returns whether the entry of `command` may take up to
+    /// [`LARGE_COMMAND_BYTES_MAX`](crate::limits::LARGE_COMMAND_BYTES_MAX), instead of the group's own limit.
+    fn may_be_large(_command: &Self::Command) -> bool {
+        false
+    }
+
     /// Ends an apply batch. Writes the keys that `apply` deferred because nearly every command changes them.
     fn finish_batch(&mut self, _rows: &mut IndexedWriteBatch<'_>) {}
 

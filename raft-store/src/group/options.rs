@@ -125,7 +125,7 @@ pub(crate) fn large_work_time(bytes: usize) -> std::time::Duration {
 /// Size limits of one group's entries, queues and log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupLimits {
-    /// The maximum encoded size of one proposal, including its SST, unless it needs cluster version 2.
+    /// The maximum encoded size of one proposal, including its SST, unless `may_be_large` holds for it.
     pub command_bytes_max: usize,
     /// The maximum number of queued proposals.
     pub queue_proposals_max: usize,

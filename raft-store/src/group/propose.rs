@@ -21,7 +21,6 @@ use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_env::memory::Share;
 use flotilla_env::resource::{Permit, Resource};
 use flotilla_proto::raft_v1 as pb;
-use flotilla_types::cluster_version::FIRST;
 use flotilla_types::limits::{COMMAND_BYTES_MAX, LARGE_COMMAND_BYTES_MAX};
 use flotilla_types::shares::UNMETERED;
 use flotilla_types::{StateMachine, Wire};
@@ -182,8 +181,8 @@ impl<M: StateMachine> ProposalQueue<M> {
         self.check_leader()?;
         let skip_decode_check = commands.iter().all(M::skip_decode_check);
         let may_linger = !commands.is_empty() && commands.iter().all(M::may_linger);
-        // Release 0.1.0 accepts no large entry. A queue that is nearly empty admits one of any size.
-        let limit = match commands.iter().any(|command| M::required_version(command) > FIRST) {
+        // A queue that is nearly empty admits a large entry of any size.
+        let limit = match commands.iter().any(M::may_be_large) {
             true => LARGE_COMMAND_BYTES_MAX,
             false => self.limits.command_bytes_max.min(self.limits.queue_bytes_max),
         };

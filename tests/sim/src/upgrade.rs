@@ -20,7 +20,9 @@ use crate::run::{RunError, wait_for_convergence};
 use crate::world::World;
 
 /// The cluster versions of a node that imitates the previous release.
-pub const PREVIOUS: SupportedVersions = SupportedVersions { min: SUPPORTED.min, max: SUPPORTED.min };
+pub const PREVIOUS: SupportedVersions = SupportedVersions { max: SUPPORTED.previous(), ..SUPPORTED };
+/// The cluster versions of a node that imitates release 0.1.0.
+pub const FIRST_RELEASE: SupportedVersions = SupportedVersions { max: SUPPORTED.min, ..SUPPORTED };
 
 const STEP_INTERVAL: Duration = Duration::from_millis(700);
 /// How long the healed cluster may take to finalize.

@@ -89,8 +89,8 @@ trait Replayed: StateMachine<Options: std::fmt::Debug> {
     /// Removes the text for humans, which a release may reword.
     fn clear_messages(response: &mut Self::Response);
 
-    /// Replaces the previous release's cluster version, at which most tests run, by this release's own. The
-    /// next release, which must reproduce the logs, does not support the former.
+    /// Replaces the first cluster version, at which most tests run, by this release's own. The logs of the
+    /// earlier releases cover the earlier versions.
     fn raise_version(command: &mut Self::Command);
 
     /// Asserts that `commands` include every kind.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_admin::cutover::{self, CutoverError};
-use flotilla_client::{Client, Code, ErrorKind, LockOptions};
+use flotilla_client::{Client, ErrorKind, LockOptions};
 use flotilla_cloud_migration::CutoverState;
 use flotilla_node::NodeSettings;
 use flotilla_proto::restore_v1::RunRequest;
@@ -188,16 +188,14 @@ async fn standby_and_source_are_finalized_while_the_backup_runs() {
     Box::pin(assert_cutover_keeps_a_write(&source, &standby)).await;
 }
 
-/// Both cluster versions have the same backup format.
+/// These cluster versions have the same backup format.
 #[tokio::test(start_paused = true)]
 async fn standby_follows_a_source_with_another_cluster_version() {
     for releases in [[PREVIOUS, SUPPORTED], [SUPPORTED, PREVIOUS]] {
         let (source, standby) = Box::pin(source_and_standby(releases)).await;
         Box::pin(assert_cutover_keeps_a_write(&source, &standby)).await;
         assert_eq!(replica_versions(&standby.world), [releases[1].max; 3]);
-        // Only cluster version 2 names a successor. Without one, a client does not wait.
-        let refusal = source.client.get("key").await.err().map(|error| error.kind());
-        assert_eq!(refusal, (releases[0] == PREVIOUS).then_some(ErrorKind::Refused(Code::Fenced)));
+        assert!(source.client.get("key").await.unwrap().is_some(), "the client follows the cutover");
     }
 }
 
@@ -213,7 +211,6 @@ async fn lock_waiter_follows_to_a_standby_of_the_previous_release() {
     let wait = source.client.lock("lock", LockOptions { wait: Some(6 * TTL), ..LockOptions::default() });
     let (second, ()) = tokio::join!(Box::pin(wait), Box::pin(release));
     assert!(second.unwrap().token() > token);
-    assert_eq!(crate::scripted::messages(&standby.world, "PollLock"), 0);
 }
 
 pub async fn assert_cutover_keeps_a_write(source: &Cluster, standby: &Cluster) {

@@ -263,21 +263,6 @@ fn order_outlasts_a_freeze_and_a_fence_ends_the_wait() {
 }
 
 #[test]
-fn waiters_read_the_key_at_intervals_until_the_upgrade_is_finalized() {
-    let plan = SimPlan { upgrade: true, ..scripted::plan(3, 1, vec![(1, NODES.to_vec())]) };
-    scripted::with_cluster(plan, async |world, client| {
-        let turns = Turns::default();
-        let token = client.try_lock(KEY, "me", HOUR).await.unwrap();
-        let before = scripted::messages(&world, "CommandStream");
-        let waiters = join_all([1, 2].map(|number| Box::pin(turns.wait(&world, number))));
-        let (released_at, _) = tokio::join!(biased; release_after(&client, token, 10 * SECOND), waiters);
-        assert!(released_at.elapsed() < SECOND);
-        assert_eq!(scripted::messages(&world, "PollLock"), 0);
-        assert!(scripted::messages(&world, "CommandStream") - before < 300);
-    });
-}
-
-#[test]
 fn waiting_needs_write_permission_counts_against_the_user_and_ends_with_a_revocation() {
     let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, users: true, ..Overrides::default() });
     let plan = SimPlan { nodes: 3, controllers: 3, shards: 1, groups: vec![(1, NODES.to_vec())], ..plan };

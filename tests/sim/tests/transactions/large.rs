@@ -10,7 +10,7 @@ use flotilla_proto::kv_v1::ShardPhase;
 use flotilla_proto::restore_v1::RunRequest;
 use flotilla_sim::host::Crash;
 use flotilla_sim::migration_workload::{MigrationWorkload, url};
-use flotilla_sim::upgrade::PREVIOUS;
+use flotilla_sim::upgrade::FIRST_RELEASE;
 use flotilla_sim::world::World;
 use flotilla_types::cluster_version::SUPPORTED;
 use flotilla_types::limits::TXN_OPS_MAX;
@@ -108,7 +108,7 @@ async fn large_transaction_needs_version_2_and_is_restored_from_a_continuous_bac
     restore(&target, RunRequest { url: url(PREFIX), ..RunRequest::default() }).await.expect("a restore");
     assert_eq!(Box::pin(run(target.world.clone(), "DEL", KEYS)).await, format!(":{KEYS}"));
 
-    let (old, _) = Box::pin(source_and_target(3_600_000, [PREVIOUS; 2])).await;
+    let (old, _) = Box::pin(source_and_target(3_600_000, [FIRST_RELEASE; 2])).await;
     let refusal = Box::pin(run(old.world.clone(), "MSET", KEYS)).await;
     let advice = "split it, or upgrade every node and run `flotilla ctl finalize`, which raises the limit";
     assert_eq!(refusal, format!("-ERR the request writes more than 16384 keys: {advice}"));

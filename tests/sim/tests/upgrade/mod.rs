@@ -9,8 +9,8 @@ use flotilla_sim::net::address;
 use flotilla_sim::plan::SimPlan;
 use flotilla_sim::upgrade::{PREVIOUS, finalize_unchecked, replica_versions, restart_as};
 use flotilla_sim::world::World;
+use flotilla_types::GroupId;
 use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
-use flotilla_types::{GroupId, ShardId};
 use tokio::time::sleep;
 
 use crate::scripted;
@@ -41,9 +41,7 @@ fn node_can_roll_back_until_finalize_and_keeps_its_data_if_it_tries_later() {
         let refusal = admin.finalize(SUPPORTED.max + 1).await.expect_err("it skips a version").to_string();
         assert!(refusal.contains("cannot be replicated: it needs cluster version"), "{refusal}");
         restart_as(&world, 2, SUPPORTED).await;
-        assert_eq!(replica_versions(&world), [SUPPORTED.min; 3]);
-        let refusal = admin.release_shard(ShardId(0)).await.expect_err("version 1 has no pins").to_string();
-        assert!(refusal.contains("needs cluster version 2"), "{refusal}");
+        assert_eq!(replica_versions(&world), [PREVIOUS.max; 3]);
 
         world.crash(3, Crash::Kill);
         let refusal = admin.finalize(SUPPORTED.max).await.expect_err("node 3 is down").to_string();
