@@ -1,12 +1,10 @@
 //! The top-level command line of `flotilla`, and the flags that it shares with `flotilla-lab`.
 
-use std::ffi::OsString;
 use std::fmt::Display;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 
-use crate::check::CheckArgs;
 use crate::ctl::CtlArgs;
 use crate::data::{ExpireArgs, GetArgs, IncrementArgs, KeyArgs, PutArgs, ScanArgs, WriteArgs};
 use crate::down::DownArgs;
@@ -155,7 +153,8 @@ pub enum Command {
     /// needs no quorum
     Status,
     /// Check that the replicas of each group are identical and that each shard has exactly one owner
-    Check(CheckArgs),
+    #[command(after_help = crate::check::AFTER_HELP)]
+    Check,
     /// Gather status, settings, metrics and recent logs into one archive, without secrets
     Doctor(crate::doctor::DoctorArgs),
     /// Print a script that makes a shell complete commands and flags
@@ -163,19 +162,4 @@ pub enum Command {
     /// Write the man pages of all commands to a directory
     #[command(hide = true)]
     Man(crate::manual::ManArgs),
-    #[command(hide = true)]
-    Bench(LabArgs),
-    #[command(hide = true)]
-    Chaos(LabArgs),
-    #[command(hide = true)]
-    Report(LabArgs),
-}
-
-/// This command is in `flotilla-lab`, which `make lab` builds
-// Any arguments are accepted, including `--help`, so that the user is always told where the command is.
-#[derive(clap::Args, Debug)]
-#[command(disable_help_flag = true)]
-pub struct LabArgs {
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-    ignored: Vec<OsString>,
 }

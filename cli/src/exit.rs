@@ -45,13 +45,6 @@ pub fn usage_error(message: impl Into<String>) -> anyhow::Error {
     ExitError { code: ExitStatus::Usage, message: message.into() }.into()
 }
 
-/// Returns a usage error that points to `flotilla-lab`, which has `command`.
-pub(crate) fn lab_command_error(command: &str) -> anyhow::Error {
-    usage_error(format!(
-        "this command is in a separate binary: build it with `make lab`, then run `flotilla-lab {command}`"
-    ))
-}
-
 /// Returns an error with exit code 3: the cluster did not respond before the timeout.
 pub fn unreachable(message: impl Into<String>) -> anyhow::Error {
     ExitError { code: ExitStatus::Unreachable, message: message.into() }.into()

@@ -197,11 +197,8 @@ async fn dispatch(Args { mut global, command }: Args) -> Result<()> {
         Command::Recover(args) => Box::pin(recover::run(&global, args.command)).await,
         Command::Status => Box::pin(status::run(&global)).await,
         Command::Doctor(args) => Box::pin(doctor::run(&global, args)).await,
-        Command::Check(args) => Box::pin(check::run(&global, args)).await,
+        Command::Check => Box::pin(check::run(&global)).await,
         Command::Completions(args) => manual::completions(&args),
         Command::Man(args) => manual::man(&args),
-        Command::Bench(_) => Err(exit::lab_command_error("bench")),
-        Command::Chaos(_) => Err(exit::lab_command_error("chaos")),
-        Command::Report(_) => Err(exit::lab_command_error("report")),
     }
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{
-    Code, Get, LOCK_HOLDER_BYTES_MAX, LOCK_POLL_TIME_MAX, Op, PollLockRequest, PollLockResponse, Reply,
+    Get, LOCK_HOLDER_BYTES_MAX, LOCK_POLL_TIME_MAX, Op, PollLockRequest, PollLockResponse, Reply,
 };
+use flotilla_types::Bytes;
 use flotilla_types::shares::Account;
-use flotilla_types::{Bytes, cluster_version};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::attempt::{AttemptOutcome, classify_reply};
 use crate::context::ClientContext;
@@ -22,8 +22,6 @@ use crate::{CasResult, Client, ClientError, Expected, validate};
 
 /// How often a waiter may lose the race for the key after the end of its wait.
 const RACES_MAX: usize = 3;
-/// The delay between a waiter's reads at cluster version 1, whose nodes may lack `PollLock`.
-const READ_INTERVAL: Duration = Duration::from_millis(200);
 
 /// One contender's wait for a lock. The caller repeats [`Self::poll`] and [`Self::acquire`], without pauses,
 /// until it has a token or an error.
@@ -71,28 +69,13 @@ impl LockWaiter {
     /// [`ClientError::LockHeld`] at the end of the wait, and otherwise the same as [`Client::get`].
     pub async fn poll(&self, client: &Client) -> Result<Option<LockTurn>, ClientError> {
         let get = Op { kind: Some(Kind::Get(Get { key: self.key.clone(), any_type: false })) };
-        let Polled { found, is_turn, is_last } = if has_poll_lock(client.context()) {
-            let options = CallOptions {
-                attempt_timeout: ATTEMPT_TIMEOUT + self.poll_time(),
-                ..client.call_options(client.validate_and_route(&get)?, client.deadline() + self.poll_time())
-            };
-            let call = PollLockCall { waiter: self, account: client.account };
-            let Some(polled) = Box::pin(call_with_retry(client.context(), &call, options)).await? else {
-                return Ok(None);
-            };
-            polled
-        } else {
-            let mut found = client.execute(get).await?;
-            // Each of a gateway's waiters would otherwise keep a large value during its delay.
-            let shorten = |it: Bytes| Bytes::copy_from_slice(&it[..it.len().min(LOCK_HOLDER_BYTES_MAX + 1)]);
-            found.value = found.value.map(shorten);
-            let is_turn = found.code() == Code::NoKey;
-            let is_last = self.remaining().is_zero();
-            if !is_turn && !self.is_holder(&found) {
-                sleep(READ_INTERVAL.min(self.remaining())).await;
-            }
-            Polled { found, is_turn, is_last }
+        let options = CallOptions {
+            attempt_timeout: ATTEMPT_TIMEOUT + self.poll_time(),
+            ..client.call_options(client.validate_and_route(&get)?, client.deadline() + self.poll_time())
         };
+        let call = PollLockCall { waiter: self, account: client.account };
+        let Polled { found, is_turn, is_last } =
+            Box::pin(call_with_retry(client.context(), &call, options)).await?;
         match &found.value {
             _ if self.is_holder(&found) => Ok(Some(LockTurn::Renew(found.version))),
             _ if is_turn => Ok(Some(LockTurn::Create)),
@@ -149,10 +132,6 @@ pub(crate) fn check_holder(holder: &str, bytes_max: usize) -> Result<(), ClientE
     Err(ClientError::Invalid(format!("the lock's holder has {} bytes: use 1 to {bytes_max}", holder.len())))
 }
 
-fn has_poll_lock(context: &ClientContext) -> bool {
-    context.topology.view().config.cluster_version >= cluster_version::SECOND
-}
-
 /// The result of one poll.
 struct Polled {
     /// The reply to a get of the key.
@@ -168,8 +147,7 @@ struct PollLockCall<'a> {
 }
 
 impl RetryableRequest for PollLockCall<'_> {
-    /// `None` if a cutover has moved the call to a cluster without `PollLock`.
-    type Response = Option<Polled>;
+    type Response = Polled;
 
     fn describe(&self) -> String {
         format!("locking \"{}\"", display_key(&self.waiter.key))
@@ -184,9 +162,6 @@ impl RetryableRequest for PollLockCall<'_> {
         context: &ClientContext,
         target: &AttemptTarget,
     ) -> AttemptOutcome<Self::Response> {
-        if !has_poll_lock(context) {
-            return AttemptOutcome::Done(None);
-        }
         let mut client = match context.connections.kv(&target.address) {
             Ok(client) => client,
             Err(failure) => return AttemptOutcome::Failed(failure),
@@ -203,11 +178,7 @@ impl RetryableRequest for PollLockCall<'_> {
         let call = client.poll_lock(context.connections.streaming_request(request));
         match long_poll_to_leader(context, target, wait.min(LOCK_POLL_TIME_MAX), Box::pin(call)).await {
             Ok(PollLockResponse { reply, is_turn }) if reply.is_outcome() => {
-                AttemptOutcome::Done(Some(Polled {
-                    found: reply,
-                    is_turn,
-                    is_last: wait <= LOCK_POLL_TIME_MAX,
-                }))
+                AttemptOutcome::Done(Polled { found: reply, is_turn, is_last: wait <= LOCK_POLL_TIME_MAX })
             }
             Ok(PollLockResponse { reply, .. }) => classify_reply(reply).cast_refusal(),
             Err(failure) => AttemptOutcome::Failed(failure),

@@ -3,15 +3,9 @@
 mod key_space;
 mod replicas;
 
-use std::path::PathBuf;
+pub use replicas::run;
 
-use anyhow::Result;
-
-use crate::{GlobalArgs, exit};
-
-pub use replicas::run as run_checks;
-
-const AFTER_HELP: &str = "\
+pub const AFTER_HELP: &str = "\
 Runs two checks on a live cluster. First, all replicas of a group must hold identical data at the same \
 applied index; this reads all data of every replica. Second, each shard must be served by exactly the group \
 that the config names, with no leftover copy on another group. The second check fails while shards move, so \
@@ -20,20 +14,3 @@ it is retried for a few seconds.
 To check the history of a recorded run, use `flotilla-lab check --history`.
 
 Exit codes: 0 if both checks pass, 1 if one fails or is inconclusive, 3 if the cluster is unreachable.";
-
-/// Arguments of `flotilla check`.
-#[derive(clap::Args, Debug)]
-#[command(after_help = AFTER_HELP)]
-pub struct CheckArgs {
-    /// Accepted only to point to `flotilla-lab`.
-    #[arg(long, hide = true)]
-    history: Option<PathBuf>,
-}
-
-/// Runs `flotilla check`.
-pub async fn run(global: &GlobalArgs, args: CheckArgs) -> Result<()> {
-    match args.history {
-        Some(_) => Err(exit::lab_command_error("check --history")),
-        None => replicas::run(global).await,
-    }
-}

@@ -15,7 +15,6 @@ pub mod spec;
 use anyhow::Result;
 use clap::Subcommand;
 use flotilla_client::{Admin, Client, ConfigQueryResult};
-use flotilla_types::cluster_version::SECOND;
 use flotilla_types::{GroupId, NodeId, ShardId};
 use serde_json::json;
 
@@ -68,8 +67,7 @@ pub enum CtlCommand {
     },
     /// Move a shard to a group and pin it there
     #[command(after_help = "Joins, leaves and rebalancing do not move a pinned shard, until you release it \
-        or its group leaves. To pin a shard where it is, name its current group. Pins need cluster \
-        version 2.")]
+        or its group leaves. To pin a shard where it is, name its current group.")]
     Move {
         /// Shard number, starting at 0
         shard: ShardId,
@@ -254,14 +252,13 @@ async fn move_shard(
     gid: GroupId,
     wait: &WaitArgs,
 ) -> Result<()> {
-    let is_pinned = client.config().cluster_version >= SECOND;
     let config = client.admin().move_shard(shard, gid).await?.config;
-    if is_pinned && !global.json {
+    if !global.json {
         output::line(format_args!(
             "shard {shard} is pinned to group {gid}; to release it: flotilla ctl move {shard} --release"
         ))?;
     }
-    settle::report_with(global, config, &[], wait, json!({ "pinned": is_pinned })).await
+    settle::report_with(global, config, &[], wait, json!({ "pinned": true })).await
 }
 
 async fn release_shard(global: &GlobalArgs, client: &Client, shard: ShardId) -> Result<()> {

@@ -128,12 +128,6 @@ async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options:
              within a minute",
         );
     }
-    if !global.json && !cutover::clients_follow(source) {
-        output::stderr_line(
-            "warning: the source has cluster version 1, so clients will not follow; give them the \
-             addresses of the standby",
-        );
-    }
     let mut log = ProgressLog::default();
     let print = |state: CutoverState, step: &str| {
         if !global.json

@@ -105,7 +105,7 @@ pub async fn run(global: &GlobalArgs, command: RecoverCommand) -> Result<()> {
         RecoverCommand::Verify => {
             let recovery = Box::pin(wait_for(global, &operator, RecoveryPhase::Done)).await?;
             print_recovery(global, &recovery)?;
-            Box::pin(check::run_checks(global)).await
+            Box::pin(check::run(global)).await
         }
         RecoverCommand::Finish => {
             let id = Box::pin(operator.finish()).await.map_err(to_exit_error)?;

@@ -67,23 +67,6 @@ fn assert_fails(arguments: &[&str], code: i32, expected: &[&str]) {
 }
 
 #[test]
-fn lab_commands_point_to_flotilla_lab() {
-    let commands: [&[&str]; 6] = [
-        &["bench"],
-        &["--json", "bench", "move", "--moves", "2"],
-        &["chaos", "--seconds", "5", "--json"],
-        &["chaos", "--help"],
-        &["report", "run.jsonl"],
-        &["check", "--history", "run.jsonl"],
-    ];
-    for arguments in commands {
-        let CommandOutput { code, err, .. } = run(arguments);
-        assert_eq!((code, err.lines().count()), (EXIT_USAGE, 1), "{arguments:?}: {err}");
-        assert!(err.contains("flotilla-lab") && err.contains("make lab"), "{arguments:?}: {err}");
-    }
-}
-
-#[test]
 fn synonym_of_a_command_suggests_only_that_command() {
     for (line, command) in
         [("set a b", "put"), ("--timeout 1s SET a b", "put"), ("rm a", "delete"), ("join 3=1", "ctl join")]

@@ -54,7 +54,7 @@ impl<'a> RetryState<'a> {
         operation: String,
     ) -> Option<ClientError> {
         let view = self.context.topology.view();
-        // Release 0.1.0 names no addresses, whether it runs the nodes or the cutover command.
+        // A cutover by release 0.1.0 has stored no addresses, and its fenced source stays at version 1.
         let lacks_addresses = |fence: &Fence| !fence.successor.is_empty() && fence.endpoints.is_empty();
         let can_follow =
             view.config.cluster_version >= SECOND && !view.registry.fence.iter().any(lacks_addresses);

@@ -11,7 +11,6 @@ use flotilla_gateway::Error;
 use flotilla_gateway::http::ApiError;
 use flotilla_proto::format;
 use flotilla_server::auth::{Caller, audit};
-use flotilla_types::cluster_version::SECOND;
 use flotilla_types::{GroupId, ShardId};
 use http::StatusCode;
 use serde::Deserialize;
@@ -60,10 +59,11 @@ pub async fn move_shard(
 ) -> Outcome {
     let describe = |it: &Move| format!("move shard {} to group {}", it.shard, it.gid);
     let (admin, Move { shard, gid }) = begin(&dashboard, &caller, body, describe).await?;
-    let is_pinned = admin.client().config().cluster_version >= SECOND;
     let config = Box::pin(admin.move_shard(ShardId(shard), GroupId(gid))).await.map_err(refusal)?.config;
-    let pin = is_pinned.then(|| format!(" It stays until you run: flotilla ctl move {shard} --release"));
-    done(&format!("Config {config} assigns shard {shard} to group {gid}.{}", pin.unwrap_or_default()))
+    done(&format!(
+        "Config {config} assigns shard {shard} to group {gid}. It stays until you run: flotilla ctl move \
+         {shard} --release"
+    ))
 }
 
 pub async fn cancel_move(

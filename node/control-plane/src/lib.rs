@@ -35,7 +35,7 @@ use crate::controller::{config_poll, register};
 use crate::recovery::driver::RecoveryDriver;
 use crate::recovery::service::RecoveryHandler;
 use crate::scheduler::heartbeat::HeartbeatSender;
-use crate::scheduler::{Scheduler, auto_rebalance, slow_nodes};
+use crate::scheduler::{Scheduler, auto_finalize, auto_rebalance, slow_nodes};
 
 /// The control plane of one node.
 ///
@@ -106,6 +106,7 @@ impl ControlPlane {
         context.spawn_essential("the link probe", Box::pin(slow_nodes::measure_links(context.clone())));
         let rebalancer = auto_rebalance::run(self.scheduler.clone(), context.replicas.clone());
         context.spawn_essential("the shard rebalancer", Box::pin(rebalancer));
+        context.env.spawner.spawn(auto_finalize::run(self.scheduler.clone()));
         let watcher = TopologyWatcher { context: context.clone() };
         context.spawn_essential("the topology watcher", Box::pin(watcher.run()));
         context.spawn_essential("the config poll", Box::pin(config_poll::run(context.clone())));

@@ -19,6 +19,18 @@ pub enum NodeError {
     /// This build does not support the cluster version.
     #[error(transparent)]
     ClusterVersion(#[from] flotilla_types::cluster_version::Unsupported),
+    /// Another node runs a release before the previous one.
+    #[error(
+        "node {node} runs a release that supports at most cluster version {max}, which is too old to run beside \
+         this one; stop all nodes and then start them with this release, or upgrade by one release at a time; \
+         this node's data is left in place"
+    )]
+    PeerTooOld {
+        /// The other node.
+        node: u64,
+        /// Its highest cluster version.
+        max: u32,
+    },
     /// The process's limit on open files is too low.
     #[error(transparent)]
     OpenFiles(#[from] crate::limits::OpenFilesError),

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_cloud_migration::RestoreRecord;
 use flotilla_cloud_migration::command::Kind as JobKind;
 use flotilla_cloud_migration::restore::StandbyStep;
+use flotilla_cloud_migration::{CutoverState, RestoreRecord};
 use flotilla_types::ShardConfig;
 use flotilla_types::cluster_version::{FIRST, SECOND};
 
@@ -93,11 +93,11 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
         Kind::Migration(command) => command.kind.as_ref().map_or(FIRST, migration_version),
         Kind::Recover(command) => command.step.as_ref().map_or(FIRST, recovery_version),
         Kind::Access(command) => command.change.as_ref().map_or(FIRST, access_version),
-        Kind::Move(request) if request.release => SECOND,
+        // Its caller relies on the pin.
+        Kind::Move(_) => SECOND,
         Kind::MoveMany(request) if request.moves.iter().any(|it| it.release) => SECOND,
         Kind::ChangeReplicas(request) if request.cause() == ChangeCause::Space => SECOND,
         Kind::Bootstrap(_)
-        | Kind::Move(_)
         | Kind::Register(_)
         | Kind::Join(_)
         | Kind::Leave(_)
@@ -119,6 +119,8 @@ fn migration_version(kind: &JobKind) -> u32 {
     match kind {
         JobKind::Standby(command) => command.step.as_ref().map_or(FIRST, standby_version),
         JobKind::ChangeCutover(request) if !request.endpoints.is_empty() => SECOND,
+        // A cutover whose commit would be refused must not fence the cluster first.
+        JobKind::ChangeCutover(request) if request.state() == CutoverState::Preparing => SECOND,
         JobKind::Create(_)
         | JobKind::Cancel(_)
         | JobKind::Retry(_)

@@ -167,7 +167,7 @@ fn pins_wait_for_the_second_version() {
     let many = Kind::MoveMany(MoveMany { base: 2, moves: vec![Move { gid: 1, ..release }] });
     let versions = [Kind::Move(pin), Kind::Move(release), many.clone()]
         .map(|kind| ShardCtrler::required_version(&command(kind)));
-    assert_eq!(versions, [1, 2, 2]);
+    assert_eq!(versions, [2; 3]);
     run(&mut cluster, [(many, Code::Invalid), (Kind::Move(Move { gid: 1, ..release }), Code::Invalid)]);
 }
 

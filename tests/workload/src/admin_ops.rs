@@ -68,7 +68,7 @@ impl AdminOp {
             Self::Leave(gid) => admin.leave([GroupId(*gid)]).await,
             Self::Move(shard, gid) => {
                 let moved = admin.move_shard(ShardId(*shard), GroupId(*gid)).await?;
-                // This fails before cluster version 2, which has no pins.
+                // The move has taken effect, even if a fault leaves the shard pinned.
                 drop(admin.release_shard(ShardId(*shard)).await);
                 Ok(moved)
             }

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use flotilla_client::{Admin, ClientError};
 use flotilla_proto::migration_v1::{ChangeCutoverRequest, Cutover, CutoverState, GetBackupsResponse};
-use flotilla_types::cluster_version::SECOND;
 use tokio::time::{Instant, sleep};
 
 use crate::users::access_rules;
@@ -266,11 +265,6 @@ async fn read_source(source: &Admin) -> Result<GetBackupsResponse, CutoverError>
     Ok(response)
 }
 
-/// Returns whether `source` has a cluster version that lets it name its successor to its clients.
-pub fn clients_follow(source: &Admin) -> bool {
-    source.client().config().cluster_version >= SECOND
-}
-
 async fn read_facts(source: &Admin, standby: &Admin) -> Result<Facts, CutoverError> {
     // The standby is read first. If a concurrent command has opened it, the source then shows the commit.
     let restore = calls::get_backups(standby).await.map_err(CutoverError::Standby)?.restore;
@@ -280,7 +274,7 @@ async fn read_facts(source: &Admin, standby: &Admin) -> Result<Facts, CutoverErr
         backups: response.backups.unwrap_or_default(),
         now_ms: response.now_ms,
         standby: standby.client().cluster().to_string(),
-        endpoints: if clients_follow(source) { standby.client().endpoints() } else { Vec::new() },
+        endpoints: standby.client().endpoints(),
         restore: restore.unwrap_or_default(),
     })
 }

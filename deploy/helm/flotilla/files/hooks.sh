@@ -184,9 +184,6 @@ check_change() {
     [ "$secret" = "$CA_SECRET" ] ||
         fail "old and new pods could not call each other if the secret with their CA changed from '$secret' to" \
             "'$CA_SECRET'; to change tls in this way, uninstall the release, which keeps the data, and install it again"
-    # Helm runs the hooks of the revision that it returns to.
-    jq -e --argjson replicas "$REPLICAS" '.spec | .replicas == $replicas or .updateStrategy.type == "OnDelete"' \
-        <<<"$1" >/dev/null || fail "a rollback to chart 0.1.0 would drain no node; change replicas in a second upgrade"
 }
 
 # scale_down CURRENT: moves all replicas off the nodes above REPLICAS. They stay registered, because a secure cluster

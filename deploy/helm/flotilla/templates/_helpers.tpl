@@ -132,8 +132,7 @@ sources:
   "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") -}}
 enableServiceLinks: false
 securityContext: {{- mergeOverwrite $context .Values.podSecurityContext | toYaml | nindent 2 }}
-{{- /* image.pullSecrets is the name in chart 0.1.0. */}}
-{{- with .Values.imagePullSecrets | default .Values.image.pullSecrets }}
+{{- with .Values.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- with .Values.nodeSelector }}

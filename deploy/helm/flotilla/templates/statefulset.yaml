@@ -32,8 +32,6 @@ spec:
     spec:
       {{- include "flotilla.pod" . | nindent 6 }}
       serviceAccountName: {{ include "flotilla.serviceAccount" . }}
-      # Kubernetes would fill in this old alias, which a rollback to chart 0.1.0 would then leave behind.
-      serviceAccount: {{ include "flotilla.serviceAccount" . }}
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 60
       {{- with .Values.priorityClassName }}

@@ -35,8 +35,8 @@ impl SelfChecks {
     /// Checks that the node may open its replicas. `listening` is the address of its peer listener.
     ///
     /// # Errors
-    /// Fails if the replicas have no bootstrap id, if the cached registry has decommissioned the disk, or if
-    /// another process is running on a copy of this data directory.
+    /// Fails if the replicas have no bootstrap id, if the cached registry has decommissioned the disk, if
+    /// another process is running on a copy of this data directory, or if another node's release is too old.
     pub async fn before_opening(&self, listening: SocketAddr) -> Result<(), NodeError> {
         let bootstrap = self.context.topology.bootstrap();
         if bootstrap.id() == 0 && !self.context.store.replicas()?.is_empty() {
@@ -57,7 +57,26 @@ impl SelfChecks {
         {
             return Err(NodeError::DiskRejected { reason: describe_copy(node.get(), &peer.address) });
         }
-        Ok(())
+        self.check_releases().await
+    }
+
+    /// Refuses a rolling upgrade that skips a release, before this node has changed any replica.
+    async fn check_releases(&self) -> Result<(), NodeError> {
+        let NodeContext { identity, options, controller, topology, .. } = &*self.context;
+        let previous = identity.cluster_versions.previous();
+        let cached = topology.current();
+        if cached.config.cluster_version >= previous {
+            return Ok(());
+        }
+        let registered = cached.registry.nodes.iter().map(|record| &record.peer_address);
+        let mut addresses: BTreeSet<&String> =
+            options.controllers.iter().map(|(_, it)| it).chain(registered).collect();
+        addresses.remove(&identity.peer_address);
+        let answers = join_all(addresses.into_iter().map(|address| controller.identify(address, 0))).await;
+        match answers.into_iter().flatten().find(|peer| peer.cluster_version_max < previous) {
+            Some(peer) => Err(NodeError::PeerTooOld { node: peer.node, max: peer.cluster_version_max }),
+            None => Ok(()),
+        }
     }
 
     /// Asks the controller nodes who they are, at once and then periodically, until that shows that this node

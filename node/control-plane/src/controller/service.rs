@@ -372,6 +372,11 @@ impl ShardCtrlerService for ControllerHandler {
             request.check_sender(&caller, self.context.env.tls.as_ref(), &signed_copy)?;
             self.learn_peer_address(request);
             let Some(registry) = self.confirmed_registry().await else { return Ok(self.redirect()) };
+            if let Err(refusal) =
+                node_admission::check_release(self.context.identity.cluster_versions, request)
+            {
+                return Ok(refusal_response(&registry, refusal));
+            }
             let liveness = &self.scheduler.liveness;
             let client = &self.context.controller;
             if let Err(refusal) = node_admission::check_register(liveness, client, &registry, request).await {

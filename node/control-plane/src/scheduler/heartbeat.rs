@@ -8,7 +8,7 @@ use flotilla_node_data::NodeContext;
 use flotilla_node_data::replica::HostedReplica;
 use flotilla_proto::ctrl_v1::{NodeHeartbeat, NodeUsage, node_heartbeat};
 use flotilla_raft_store::{DiskPressure, Group, StallCause, TRANSIENT_PRESSURE, blocking};
-use flotilla_types::{NodeId, StateMachine, cluster_version};
+use flotilla_types::{NodeId, StateMachine};
 use parking_lot::Mutex;
 use tokio::time::{sleep_until, timeout_at};
 use tracing::debug;
@@ -95,7 +95,7 @@ impl HeartbeatSender {
     pub async fn send(&self, backoff: &mut Backoff) {
         let mut heartbeat = self.message();
         backoff.observe_leaders(heartbeat.groups.iter().filter(|group| group.is_leader).count());
-        heartbeat.delays = slow_nodes::own_delays(&self.context, backoff);
+        heartbeat.delays = Some(slow_nodes::own_delays(&self.context, backoff));
         // A leader that is cut off from its followers keeps its role, and may reach its successor by a relay.
         let controller = self.context.replicas.controller();
         let slow = if controller.is_some_and(|group| group.is_leader() && group.has_quorum()) {
@@ -136,20 +136,18 @@ impl HeartbeatSender {
             disk_low: space.pressure() != DiskPressure::None || space.refused_snapshot_bytes().is_some(),
             stopped_gids: replicas.errors().keys().map(|gid| gid.get()).collect(),
             diverged_gids: replicas.diverged_gids(),
-            usage,
-            replica_bytes: usage.map(|_| replica_bytes).unwrap_or_default(),
+            usage: Some(usage),
+            replica_bytes,
         }
     }
 
-    /// Returns `None` while the controller's leader may run a release that would refuse the field.
-    fn usage(&self, data_bytes: u64) -> Option<NodeUsage> {
-        let is_known = self.context.topology.current().config.cluster_version >= cluster_version::SECOND;
+    fn usage(&self, data_bytes: u64) -> NodeUsage {
         let cpu_percent = self.context.cpu.percent().unwrap_or(0);
         let space = self.context.store.space();
         let current = spare_bytes(&self.context);
         let is_short = space.pressure() != DiskPressure::None && space.pressure_age() >= TRANSIENT_PRESSURE;
         let spare_bytes = if is_short { current } else { self.disk.lock().spare_bytes(current) };
-        is_known.then_some(NodeUsage { cpu_percent, data_bytes, spare_bytes })
+        NodeUsage { cpu_percent, data_bytes, spare_bytes }
     }
 }
 

@@ -22,6 +22,7 @@
 //! planners are in `flotilla_shardctrler`.
 
 pub mod admission;
+pub mod auto_finalize;
 pub mod auto_join;
 pub mod auto_rebalance;
 mod failed_targets;

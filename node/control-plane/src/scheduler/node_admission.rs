@@ -11,6 +11,7 @@ use flotilla_proto::ctrl_v1::{Code, GroupState, NodeRecord, Register, Registry, 
 use flotilla_proto::format;
 use flotilla_shardctrler::decommission_reason;
 use flotilla_shardctrler::redundancy::is_fully_drained;
+use flotilla_types::cluster_version::SupportedVersions;
 use futures::future::join_all;
 
 use super::liveness::Liveness;
@@ -51,6 +52,22 @@ pub async fn check_register(
     free?;
     let at_old = if moved_from.is_some() { at_old.as_ref() } else { at_new.as_ref() };
     record.map_or(Ok(()), |record| check_takeover(liveness, record, request, at_old, at_new.as_ref()))
+}
+
+/// Checks that the node's release can run beside that of the leader, which supports `own`.
+///
+/// # Errors
+/// Refuses with a code at which every release exits.
+pub fn check_release(own: SupportedVersions, request: &Register) -> Result<(), Refusal> {
+    if request.cluster_version_max >= own.previous() {
+        return Ok(());
+    }
+    let message = format!(
+        "node {} supports at most cluster version {}, which is too old to run beside the release of the \
+         controller's leader: upgrade this node; its data is left in place",
+        request.node, request.cluster_version_max
+    );
+    Err((Code::Invalid, message))
 }
 
 /// Checks that no other node is running at one of the requested addresses. A node that has registered one is

@@ -116,7 +116,7 @@ impl LoadReports {
     }
 }
 
-/// Returns the cost of a shard's requests. Before cluster version 2, only their number is known.
+/// Returns the cost of a shard's requests. A node of 0.2.0 reports only their number at version 1.
 pub(super) fn traffic(load: &ShardLoad) -> u64 {
     load.milli_cost.max(load.milli_ops)
 }

@@ -15,7 +15,6 @@ use flotilla_proto::ctrl_v1::node_heartbeat::Delays;
 use flotilla_proto::ctrl_v1::{GroupRecord, NodeHeartbeat, Registry};
 use flotilla_proto::kv_v1::SLOW_DISK_MS_MIN;
 use flotilla_shardctrler::leader_balance::Speeds;
-use flotilla_types::cluster_version;
 use tokio::time::{Instant, sleep_until};
 
 /// How often a node measures one of its links, at most.
@@ -28,30 +27,24 @@ pub(super) const BUSY_GRACE: Duration = Duration::from_secs(60);
 const BACKOFF_MIN: Duration = Duration::from_secs(30);
 const BACKOFF_MAX: Duration = Duration::from_secs(16 * 60);
 
-fn is_enabled(context: &NodeContext) -> bool {
-    context.topology.current().config.cluster_version >= cluster_version::SECOND
-}
-
 /// Keeps the measurements of this node's links current. Runs until the node stops.
 pub async fn measure_links(context: Arc<NodeContext>) {
     loop {
         sleep_until(context.store.aligned_deadline(PROBE_INTERVAL)).await;
-        if is_enabled(&context) {
-            context.store.measure_next_link().await;
-        }
+        context.store.measure_next_link().await;
     }
 }
 
-/// Returns the measurements for this node's heartbeat, or `None` before cluster version 2.
-pub(super) fn own_delays(context: &NodeContext, backoff: &Backoff) -> Option<Delays> {
+/// Returns the measurements for this node's heartbeat.
+pub(super) fn own_delays(context: &NodeContext, backoff: &Backoff) -> Delays {
     let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
     let disk = context.store.log_latency();
     let links = context.store.link_delays().into_iter();
-    is_enabled(context).then(|| Delays {
+    Delays {
         disk_ms: millis(disk.median.unwrap_or(disk.latest)),
         link_ms: links.map(|(node, time)| (node.get(), millis(time))).collect(),
         backing_off: backoff.is_active(),
-    })
+    }
 }
 
 /// Compares the replicas of each group. `heartbeat` returns that of a node that is alive, and `was_busy`

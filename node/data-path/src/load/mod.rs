@@ -20,7 +20,7 @@ use flotilla_proto::kv_v1::ShardStatus;
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{Query, QueryResult};
-use flotilla_types::{ShardId, cluster_version};
+use flotilla_types::ShardId;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
@@ -154,12 +154,10 @@ pub async fn report_loads(context: Arc<NodeContext>) {
 /// Builds a group's load report. A shard without a measured rate is omitted until the next report.
 fn build_report(context: &NodeContext, group: &Group<ShardKv>) -> Option<GroupLoadReport> {
     let Ok(QueryResult::Status(status)) = group.read_local(Query::Status) else { return None };
-    // A controller of the first release refuses a report with a cost.
-    let has_cost = context.topology.current().config.cluster_version >= cluster_version::SECOND;
     let machine = group.machine();
     let load = |&ShardStatus { shard, bytes, .. }| {
         let rate = context.loads.rate(ShardId(shard)).filter(|_| machine.serves(ShardId(shard)))?;
-        let milli_cost = if has_cost { (rate.cost * 1000.0) as u64 } else { 0 };
+        let milli_cost = (rate.cost * 1000.0) as u64;
         Some(ShardLoad { shard, bytes, milli_ops: (rate.ops * 1000.0) as u64, milli_cost })
     };
     let shards = status.shards.iter().filter_map(load).collect();

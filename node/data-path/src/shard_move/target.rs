@@ -200,7 +200,7 @@ impl MoveTarget {
             cursor: Some(cursor),
             seal,
             bytes_max: self.context.env.failpoints.choose(failpoint::TINY_TRANSFER_CHUNK, chunk_bytes, 1),
-            chunks_max: 1,
+            chunks_max: 0,
         }
     }
 

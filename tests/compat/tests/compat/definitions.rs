@@ -9,6 +9,10 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 
 use crate::{path_to_record, recorded};
 
+/// Fields that are not stored, and that no release sends which can run beside this one.
+const RETIRED_FIELDS: [&str; 3] =
+    [".PollKeyRequest.holder = ", ".PollKeyRequest.is_shared = ", ".PollKeyResponse.is_shared = "];
+
 /// Asserts that `current` still has every line that a release recorded in the file `name`.
 fn assert_lines_are_kept(name: &str, current: &BTreeSet<String>) {
     if let Some(path) = path_to_record(name) {
@@ -16,7 +20,9 @@ fn assert_lines_are_kept(name: &str, current: &BTreeSet<String>) {
     }
     for path in recorded(name) {
         let text = fs::read_to_string(&path).expect("the file is readable");
-        let lost: Vec<_> = text.lines().filter(|line| !current.contains(*line)).collect();
+        let is_retired = |line: &str| RETIRED_FIELDS.iter().any(|field| line.contains(field));
+        let lost: Vec<_> =
+            text.lines().filter(|line| !current.contains(*line) && !is_retired(line)).collect();
         assert!(
             lost.is_empty(),
             "this build changes or removes these lines of {}: {lost:#?}",

@@ -171,6 +171,14 @@ async fn assert_resumes(archive: &Path) {
     let event = async { while !matches!(watch.next().await.expect("an item"), WatchItem::Event(_)) {} };
     timeout(WAIT_TIMEOUT, event).await.expect("the watch reports the write after its cursor");
     drop(watch);
+    // The controller's leader makes up for skipped releases, and leaves the last step to the operator.
+    let version = eventually("the cluster has the previous release's version", WAIT_TIMEOUT, async || {
+        let version = cluster.config(&client).await.cluster_version;
+        (version >= SUPPORTED.previous()).then_some(version).ok_or(format!("it has {version}"))
+    })
+    .await;
+    let is_own_release = archive.parent().is_some_and(|dir| dir.ends_with(env!("CARGO_PKG_VERSION")));
+    assert!(version == SUPPORTED.previous() || is_own_release, "{archive:?} has version {version}");
     cluster.flotilla(&["ctl", "finalize"]).await.expect(0, &[]);
     assert_eq!(cluster.config(&client).await.cluster_version, SUPPORTED.max);
     assert_data_and_finish(cluster).await;

@@ -1,5 +1,7 @@
 //! Rolling upgrades, rollbacks and Finalize.
 
+mod skipped_release;
+
 use std::sync::Arc;
 use std::time::Duration;
 

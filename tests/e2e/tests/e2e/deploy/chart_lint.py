@@ -7,7 +7,7 @@ import yaml
 from sandbox import REPOSITORY, attempt, run
 
 HELM, CHART = sys.argv[1], REPOSITORY / "deploy/helm/flotilla"
-EVERYTHING = """image.pullSecrets[0].name=registry,storage.className=fast,nodeSelector.disk=ssd,priorityClassName=high,\
+EVERYTHING = """imagePullSecrets[0].name=registry,storage.className=fast,nodeSelector.disk=ssd,priorityClassName=high,\
 tolerations[0].operator=Exists,podAnnotations.a=b,extraEnv[0].name=A,extraEnv[0].value=b,extraVolumes[0].name=backups,\
 extraVolumes[0].persistentVolumeClaim.claimName=backups,extraVolumeMounts[0].name=backups,\
 extraVolumeMounts[0].mountPath=/backups,tls.nodeSecret=a,tls.rootSecret=b,replicas=5,service.type=LoadBalancer,\
