@@ -44,7 +44,7 @@ endif
 .PHONY: help up down build lab dist test-dist release image test-docker test-kubernetes test-crates \
 	test test-full test-interop test-root test-all test-long test-large \
 	test-endurance test-steady test-operations test-upgrade record-release \
-	deps check fmt-check clippy docs deny workflows audit fuzz sim mutants soak chaos bench clean bootstrap dist-tools
+	deps check fmt-check clippy docs deny workflows lint audit fuzz sim mutants soak chaos bench clean bootstrap dist-tools
 
 help: ## list the targets
 	@echo "Flotilla: make <target>"
@@ -110,7 +110,7 @@ test-all: test ## run the four targets above
 	@$(RUN_TESTS) full:: interop:: root::
 	@cargo test $(WORKSPACE) --doc
 
-deps: ## install the programs that test-interop and test-root use; as root, also Debian packages
+deps: ## install the programs of check, test-interop and test-root; as root, also Debian packages
 	@scripts/tool.sh --all
 
 test-long: bootstrap ## run the slow tests: larger models, a million keys, every chaos fault
@@ -139,7 +139,7 @@ record-release: bootstrap ## record the files in tests/compat that later release
 		cargo test $(WORKSPACE) --test shardkv --test shardctrler -- --test-threads 4 && \
 		cargo test $(WORKSPACE) --test compat --test cli -- definitions:: replay:: interop::killed
 
-check: fmt-check clippy docs deny workflows ## check formatting, lints, documentation and the dependencies' licences
+check: fmt-check clippy docs deny workflows lint ## check formatting, lints, documentation and the dependencies' licences
 	@echo "check: all passed"
 
 fmt-check:
@@ -156,6 +156,9 @@ deny:
 
 workflows:
 	@actionlint=$$(scripts/tool.sh actionlint) && $$actionlint .github/workflows/*.yml
+
+lint:
+	@scripts/lint.sh
 
 audit: ## check the dependencies for security advisories; downloads the RustSec database from GitHub
 	@deny=$$(scripts/tool.sh cargo-deny) && $$deny check advisories

@@ -1,0 +1,13 @@
+// Configuration of ESLint, for scripts/lint.sh. The patterns are relative to the repository's root.
+
+const js = require("@eslint/js");
+const globals = require("globals");
+
+const BROWSER = ["**/assets/**"];
+
+module.exports = [
+  js.configs.recommended,
+  { files: BROWSER, languageOptions: { globals: globals.browser } },
+  { ignores: BROWSER, languageOptions: { globals: globals.node } },
+  { files: ["scripts/k6/**"], languageOptions: { globals: { __ENV: "readonly", __ITER: "readonly", __VU: "readonly" } } },
+];
