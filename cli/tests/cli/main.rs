@@ -18,7 +18,6 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
 /// An address that refuses connections: port 1 is privileged and unused.
 const CLOSED_ENDPOINT: &str = "127.0.0.1:1";
@@ -139,10 +138,21 @@ fn unreachable_cluster_exits_with_3_within_timeout() {
         &["check"],
     ];
     for command in commands {
-        let started = Instant::now();
         let arguments = [command, &["--endpoints", CLOSED_ENDPOINT, "--timeout", "500ms"]].concat();
         assert_fails(&arguments, EXIT_UNREACHABLE, &["error: ", CLOSED_ENDPOINT, "`flotilla up`"]);
-        assert!(started.elapsed() < Duration::from_secs(3), "{command:?} took {:?}", started.elapsed());
+
+        // The backoff bounds the attempts that fit into the timeout, and a busy host only lowers their number.
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = listener.local_addr().expect("the listener is bound").to_string();
+        let (accepted, attempts) = std::sync::mpsc::channel();
+        std::thread::spawn(move || listener.incoming().try_for_each(|_| accepted.send(())));
+        assert_fails(
+            &[command, &["--endpoints", &address, "--timeout", "200ms"]].concat(),
+            EXIT_UNREACHABLE,
+            &[],
+        );
+        let attempts = attempts.try_iter().count();
+        assert!(attempts <= 20, "{command:?} has ignored its timeout: it connected {attempts} times");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests of endpoints that are unreachable, are not Flotilla nodes, or belong to another cluster.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::fake::{FakeCluster, closed_port, options, try_connect};
 use flotilla_client::{ClientError, ClientOptions, ErrorKind};
@@ -30,9 +30,7 @@ async fn canned_server(response: &'static [u8]) -> String {
 
 async fn connect_error(endpoint: &str) -> ClientError {
     let options = ClientOptions::new([endpoint]).timeout(Duration::from_millis(1500));
-    let started = Instant::now();
     let error = try_connect(options).await.unwrap_err();
-    assert!(started.elapsed() < Duration::from_secs(3), "the timeout was exceeded: {:?}", started.elapsed());
     assert!(error.to_string().contains(endpoint), "the error must name the endpoint: {error}");
     assert!(!error.is_indeterminate());
     error

@@ -1,7 +1,7 @@
 //! Three replicas over real gRPC and real RocksDB: writes, reads, failover, restart.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use flotilla_raft_store::test_machine::{APPEND, Command, PUT, Query, QueryResponse, command, round_trips};
@@ -85,12 +85,18 @@ async fn concurrent_proposals_share_log_entries() {
 /// repeated elections.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_fsync_causes_no_election() {
-    const WRITES: u32 = 15;
-    let sync_ms = Arc::new(AtomicU64::new(0));
+    let is_blocked = Arc::new(AtomicBool::new(false));
+    let waiting = Arc::new(AtomicU64::new(0));
     let sync = {
-        let sync_ms = sync_ms.clone();
+        let (is_blocked, waiting) = (is_blocked.clone(), waiting.clone());
         move || {
-            std::thread::sleep(Duration::from_millis(sync_ms.load(Ordering::Relaxed)));
+            waiting.fetch_add(1, Ordering::SeqCst);
+            let started = Instant::now();
+            // The limit lets a failed test end.
+            while is_blocked.load(Ordering::SeqCst) && started.elapsed() < 2 * TEST_TIMEOUT {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            waiting.fetch_sub(1, Ordering::SeqCst);
             Ok(())
         }
     };
@@ -100,33 +106,21 @@ async fn slow_fsync_causes_no_election() {
     let leader = cluster.leader().await;
     cluster.wait_all_caught_up(leader.n).await;
     let terms = || cluster.nodes.values().map(|node| node.group.watch().borrow().term).collect::<Vec<u64>>();
-    sync_ms.store(100, Ordering::Relaxed);
-    // A CPU-starved host also causes an occasional election, so try three times. If slow fsyncs were the
-    // cause, every attempt would see one.
-    let mut is_stable = false;
-    for _ in 0..3 {
-        let leader = cluster.leader().await;
-        let before = terms();
-        let started = Instant::now();
-        let mut written = true;
-        for _ in 0..WRITES {
-            // Concurrent writers keep an fsync in progress on some node at all times.
-            let writes =
-                (0..8).map(|writer| leader.group.propose(command(APPEND, &format!("key-{writer}"), "x")));
-            written &= futures::future::join_all(writes).await.iter().all(Result::is_ok);
+    let before = terms();
+    is_blocked.store(true, Ordering::SeqCst);
+    let count_heartbeats = async {
+        eventually("every node is in an fsync", || waiting.load(Ordering::SeqCst) == 3).await;
+        for _ in 0..3 {
+            let since = Instant::now();
+            let have_replied = || leader.group.active_members(since.elapsed()).len() == 3;
+            eventually("both followers acknowledge another heartbeat", have_replied).await;
         }
-        let elapsed = started.elapsed();
-        is_stable = written && terms() == before;
-        assert!(
-            !is_stable || elapsed >= WRITES * Duration::from_millis(100),
-            "the fsync delay had no effect: {elapsed:?}"
-        );
-        if is_stable {
-            break;
-        }
-    }
-    assert!(is_stable, "every attempt saw an election or a failed write");
-    sync_ms.store(0, Ordering::Relaxed);
+        assert_eq!(waiting.load(Ordering::SeqCst), 3, "an fsync has ended early");
+        is_blocked.store(false, Ordering::SeqCst);
+    };
+    let (written, ()) = tokio::join!(leader.group.propose(command(PUT, "key", "x")), count_heartbeats);
+    written.expect("the write is committed after the fsync");
+    assert_eq!(terms(), before);
     cluster.stop().await;
 }
 

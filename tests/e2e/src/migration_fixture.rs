@@ -5,6 +5,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use flotilla_client::{Client, Code, ErrorKind};
 use flotilla_objstore::{Location, RequestOptions, Target, WriteMode};
 use flotilla_test_support::fake_s3;
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY, Seaweed};
@@ -289,6 +290,25 @@ impl MigrationFixture {
             assert!(output.stderr.contains("read-only for cloud migration"), "{}", output.stderr);
             assert!(started.elapsed() < TIMEOUT, "still read-only");
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the job has thawed the group of `key`.
+    pub async fn wait_key_writable(&self, client: &Client, key: &str) {
+        let started = Instant::now();
+        while let Err(error) = client.put(key.to_owned(), "x").await {
+            assert_eq!(error.kind(), ErrorKind::Refused(Code::ReadOnly), "{error}");
+            assert!(started.elapsed() < TIMEOUT, "still read-only");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.assert_no_freeze_expired();
+    }
+
+    /// Asserts that no group has waited for the lease of a freeze to end, instead of being thawed by its job.
+    pub fn assert_no_freeze_expired(&self) {
+        for node in self.cluster.nodes() {
+            let log = self.cluster.node(node).log_text();
+            assert_eq!(log.lines().find(|line| line.contains("did not renew its freeze")), None);
         }
     }
 

@@ -214,3 +214,22 @@ fn node_lost_timeout(job: &Job) -> Duration {
         job.frozen_timeout_ms().unwrap_or(timeout_ms.saturating_mul(SOLE_HOLDER_TIMEOUT_FACTOR)),
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use flotilla_cloud_migration::{JobFreeze, JobOptions, JobState};
+
+    use super::*;
+
+    #[test]
+    fn job_waits_longer_for_a_lost_node_once_writes_are_accepted_again() {
+        let options = JobOptions { node_timeout_ms: 500, freeze_timeout_ms: 4000, ..JobOptions::default() };
+        let freeze = JobFreeze { id: 1, config: 1, started_ms: 1, ..JobFreeze::default() };
+        let mut job = Job { options: Some(options), freeze: Some(freeze), ..Job::default() };
+        job.set_state(JobState::Dump);
+        assert_eq!(node_lost_timeout(&job), Duration::from_secs(4));
+        job.set_state(JobState::Upload);
+        job.freeze = Some(JobFreeze { ended_ms: 2, ..freeze });
+        assert_eq!(node_lost_timeout(&job), Duration::from_secs(15));
+    }
+}

@@ -156,12 +156,11 @@ async fn killed_leader_is_replaced_before_election_timeout() {
             if count == ALL_NODES.len() { Ok(leader.node) } else { Err(format!("{count} replicas")) }
         })
         .await;
-    let killed = Instant::now();
     cluster.kill9(&[leader]);
     client.put("key", "after").await.expect("a write on the new leader");
-    let waited = killed.elapsed();
-    println!("writes resumed after {waited:?}");
-    assert!(waited < Duration::from_secs(3), "writes resumed after {waited:?}");
+    let logs = ALL_NODES.iter().map(|node| cluster.node(*node).log_text()).collect::<String>();
+    let is_early_election = |line: &str| line.contains("is presumed dead") && line.contains("g1-i");
+    assert!(logs.lines().any(is_early_election), "no follower of group 1 has campaigned before its timeout");
     cluster.restart(&[leader]);
     cluster.wait_settled(&client).await;
     cluster.finish().await;

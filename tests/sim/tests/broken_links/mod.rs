@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use flotilla_admin::health::ProblemKind;
 use flotilla_admin::users;
-use flotilla_client::NewGroup;
+use flotilla_client::{Client, ClientOptions, NewGroup};
 use flotilla_node::NodeSettings;
 use flotilla_sim::availability::{
     FAILOVER_TIMEOUT, diagnose, shard_of_each_group, wait_until_healthy, wait_until_serving,
 };
 use flotilla_sim::host::Crash;
 use flotilla_sim::migration_workload::MigrationWorkload;
+use flotilla_sim::net::address;
 use flotilla_sim::plan::SimPlan;
 use flotilla_types::{GroupId, ShardId};
 use tokio::time::{Instant, sleep};
@@ -108,6 +109,25 @@ fn calls_with_short_deadlines_get_past_a_silent_first_replica() {
         sleep(5 * SECOND).await;
         scripted::separate(&world, &[1], &[2, 3]);
         wait_until_serving(&world, &[2, 3]).await.expect("nodes 2 and 3 are a quorum");
+    });
+}
+
+#[test]
+fn calls_end_at_their_timeout_if_all_nodes_are_silent_or_down() {
+    scripted::with_cluster(scripted::plan(3, 1, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        let client = client.with_timeout(SECOND);
+        for is_down in [false, true] {
+            for node in 1..=3 {
+                if is_down { assert!(world.crash(node, Crash::Kill)) } else { world.pause(node) }
+            }
+            let started = Instant::now();
+            let options = ClientOptions::new([1, 2, 3].map(address)).timeout(SECOND);
+            Box::pin(Client::connect_with(options, &world.client_env(2))).await.expect_err("no node answers");
+            client.get("key").await.expect_err("no node answers");
+            client.put("key", "value").await.expect_err("no node answers");
+            client.admin().query(None).await.expect_err("no node answers");
+            assert!(started.elapsed() < 5 * SECOND, "four calls took {:?}", started.elapsed());
+        }
     });
 }
 

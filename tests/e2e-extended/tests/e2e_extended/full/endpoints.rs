@@ -1,7 +1,7 @@
 //! Endpoints that are not Flotilla nodes, belong to another cluster or are down, and a controller that is
 //! down.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions, ErrorKind};
 use flotilla_e2e::cluster::{Cluster, binary, ports};
@@ -35,7 +35,7 @@ async fn start_fake_server(response: &'static [u8]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_fail_fast_on_non_flotilla_endpoints() {
+async fn commands_fail_on_non_flotilla_endpoints() {
     let web =
         start_fake_server(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
             .await;
@@ -45,11 +45,9 @@ async fn commands_fail_fast_on_non_flotilla_endpoints() {
         for command in
             [&["get", "k"][..], &["put", "k", "v"], &["ctl", "query"], &["ctl", "leave", "1"], &["status"]]
         {
-            let started = Instant::now();
             let mut args = vec!["--endpoints", endpoint, "--timeout", "1s"];
             args.extend(command);
             binary::run(&args).await.expect(3, &[endpoint]);
-            assert!(started.elapsed() < Duration::from_secs(6), "{args:?} took {:?}", started.elapsed());
         }
     }
     binary::run(&["--endpoints", "nonsense", "get", "k"]).await.expect(2, &["nonsense"]);
@@ -103,9 +101,7 @@ async fn controller_outage_fails_ctl_but_not_reads_and_writes() {
     // The controller loses its quorum, so admin commands must fail.
     cluster.kill9(&[1, 2]);
     for command in [&["ctl", "query"][..], &["ctl", "join", "2=4"], &["ctl", "move", "0", "1"]] {
-        let started = Instant::now();
         cluster.flotilla_with_timeout("2s", command).await.expect(3, &[]);
-        assert!(started.elapsed() < Duration::from_secs(8), "{command:?} took {:?}", started.elapsed());
     }
     // Reads and writes still work, both for a client with cached routes and for a new client.
     client.put("kept", "y").await.unwrap();

@@ -2,7 +2,7 @@
 //! loss of a node.
 
 use std::os::unix::fs::PermissionsExt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use flotilla_client::{Client, ClientError, ClientOptions, ErrorKind, Expected, Ops};
 use flotilla_e2e::cluster::Cluster;
@@ -106,9 +106,8 @@ async fn cancel_in_state(fixture: &MigrationFixture, state: &str) {
         fixture.wait_status(state, |status| is_in_state(status, state) || status["state"] == "upload").await;
     }
     fixture.cluster.flotilla(&["backup", "cancel"]).await.expect(0, &["cancelled 1"]);
-    let started = Instant::now();
     fixture.wait_writable().await;
-    assert!(started.elapsed() < Duration::from_secs(5), "writes waited {:?}", started.elapsed());
+    fixture.assert_no_freeze_expired();
     let final_status = fixture.wait_finished().await;
     assert_eq!(final_status["state"], "cancelled", "{final_status}");
     assert_eq!(final_status["paused"], false, "{final_status}");

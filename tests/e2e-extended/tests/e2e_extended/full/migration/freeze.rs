@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use flotilla_client::ErrorKind;
 use flotilla_e2e::cluster::{Cluster, key_in_shard};
 use flotilla_e2e::migration_fixture::{
     CREDENTIALS, MigrationFixture, SLOW_ARGS, TIMEOUT, TestStore, is_frozen,
@@ -41,11 +40,7 @@ async fn freeze_timeout_without_quorum_thaws_all_groups() {
         final_status["error"]["message"].as_str().unwrap_or_default().contains("groups 2 "),
         "{final_status}"
     );
-    let started = Instant::now();
-    while let Err(error) = client.put(group1_key.clone(), "x").await {
-        assert_eq!(error.kind(), ErrorKind::Refused(Code::ReadOnly), "{error}");
-        assert!(started.elapsed() < Duration::from_secs(5), "group 1 is still frozen");
-    }
+    fixture.wait_key_writable(&client, &group1_key).await;
     // The remaining cleanup waits for the dead nodes, so `forget` is refused without `--force`.
     let id = final_status["id"].to_string();
     fixture

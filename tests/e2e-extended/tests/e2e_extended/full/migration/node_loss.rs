@@ -2,12 +2,8 @@
 //! bounded time and the other groups thaw. A draining node is not reported safe to stop while it holds files
 //! to upload.
 
-use std::time::{Duration, Instant};
-
-use flotilla_client::ErrorKind;
 use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard};
 use flotilla_e2e::migration_fixture::{MigrationFixture, TIMEOUT, TestStore};
-use flotilla_proto::kv_v1::Code;
 use flotilla_types::ShardId;
 
 /// The nodes die during the freeze with `--freeze-until=dumped`, and after the thaw with `pinned`.
@@ -42,22 +38,13 @@ async fn migration_fails_when_all_nodes_of_a_group_die() {
             "killed too late: {observed}"
         );
         fixture.cluster.kill9(&[4, 5]);
-        let started = Instant::now();
         let final_status = fixture.wait_state("error").await;
         assert_eq!(final_status["error"]["code"], "node_lost", "{final_status}");
         assert_eq!(
             (&final_status["error"]["phase"], &final_status["error"]["retryable"]),
             (&"dump".into(), &true.into())
         );
-        // The job waits for the freeze timeout (4 s) while writes are blocked, and otherwise for 30 times the
-        // node timeout (15 s).
-        let limit = Duration::from_secs(if freeze_until == "dumped" { 12 } else { 25 });
-        assert!(started.elapsed() < limit, "{freeze_until}: {:?}", started.elapsed());
-        let started = Instant::now();
-        while let Err(error) = client.put(key.clone(), freeze_until).await {
-            assert_eq!(error.kind(), ErrorKind::Refused(Code::ReadOnly), "{error}");
-            assert!(started.elapsed() < Duration::from_secs(5), "{freeze_until}: group 1 is still frozen");
-        }
+        fixture.wait_key_writable(&client, &key).await;
         fixture.cluster.restart(&[4, 5]);
         fixture.wait_finished().await;
         fixture.assert_cleaned_up(freeze_until).await;

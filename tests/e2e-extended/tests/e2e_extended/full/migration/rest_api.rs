@@ -1,11 +1,10 @@
 //! The REST API on any node: a hundred concurrent starts, and cancellation in every state.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use flotilla_client::{Client, ErrorKind};
+use flotilla_client::Client;
 use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard, shards_of};
 use flotilla_e2e::migration_fixture::{CREDENTIALS, MigrationFixture, TIMEOUT, TestStore};
-use flotilla_proto::kv_v1::Code;
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 use serde_json::{Value, json};
 
@@ -105,12 +104,7 @@ impl RestFixture {
     async fn cancel(&self, node: u64, state: &str) {
         let cluster = &self.fixture.cluster;
         assert_eq!(cluster.http(node, CANCEL, "").await, (200, "1".to_owned()), "in {state}");
-        let started = Instant::now();
-        while let Err(error) = self.client.put(self.key.clone(), "x").await {
-            assert_eq!(error.kind(), ErrorKind::Refused(Code::ReadOnly), "in {state}: {error}");
-        }
-        let waited = started.elapsed();
-        assert!(waited < Duration::from_secs(5), "in {state}: writes waited {waited:?}");
+        self.fixture.wait_key_writable(&self.client, &self.key).await;
         let status = self.fixture.status().await;
         let expected_event = format!("cancelled in {state}");
         let events = status["timeline"].as_array();

@@ -1,7 +1,7 @@
 //! Invalid targets and bad credentials, on a server that checks signatures. A failed backup or restore
 //! reports an error code, and the cluster accepts writes afterwards.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use flotilla_client::Client;
 use flotilla_e2e::cluster::binary::CommandOutput;
@@ -141,9 +141,8 @@ impl ErrorFixture {
         self.fixture.wait_state("dump").await;
         store.write_credentials("rotated", "another-secret", &store.address());
         let final_status = self.fixture.wait_state("error").await;
-        let started = Instant::now();
         self.fixture.wait_writable().await;
-        assert!(started.elapsed() < Duration::from_secs(5), "writes waited {:?}", started.elapsed());
+        self.fixture.assert_no_freeze_expired();
         assert_failed(&final_status, "target_denied", "dump");
         let pending = self.fixture.status().await["cleanup_pending"].to_string();
         assert!(pending.contains("object store"), "the store cleanup is not pending: {pending}");
