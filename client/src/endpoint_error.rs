@@ -70,17 +70,6 @@ impl fmt::Display for EndpointErrorList<'_> {
     }
 }
 
-/// Substrings of the errors that the HTTP/2 and gRPC libraries report when the peer speaks another protocol.
-const PROTOCOL_ERROR_PATTERNS: [&str; 7] = [
-    "frame with invalid size",
-    "FRAME_SIZE_ERROR",
-    "PROTOCOL_ERROR",
-    "grpc-status header missing",
-    "invalid compression flag",
-    "failed to decode Protobuf",
-    "invalid content-type",
-];
-
 impl EndpointError {
     /// Creates an error for a request that was definitely not executed.
     pub fn unsent(endpoint: &str, kind: EndpointErrorKind, detail: impl Into<String>) -> Self {
@@ -135,7 +124,7 @@ impl EndpointError {
                 Self::unsent(endpoint, EndpointErrorKind::Malformed, detail)
             }
             _ if is_connect_error(status) => Self::unsent(endpoint, EndpointErrorKind::Unreachable, detail),
-            _ if PROTOCOL_ERROR_PATTERNS.iter().any(|pattern| detail.contains(pattern)) => {
+            _ if speaks_another_protocol(status) => {
                 Self::sent(endpoint, EndpointErrorKind::NotFlotilla, detail)
             }
             tonic::Code::DeadlineExceeded => Self::sent(endpoint, EndpointErrorKind::TimedOut, detail),
@@ -155,6 +144,14 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
 /// Returns whether `status` is a failure to connect, in which case the request was not sent.
 fn is_connect_error(status: &Status) -> bool {
     is_connection_refused(status) || causes(status).any(|cause| cause.is::<tonic::ConnectError>())
+}
+
+/// Returns whether the peer has sent something other than HTTP/2 frames, or a response that is not gRPC.
+fn speaks_another_protocol(status: &Status) -> bool {
+    let mut reasons = causes(status).filter_map(|cause| cause.downcast_ref::<h2::Error>()?.reason());
+    let content_type = status.metadata().get("content-type");
+    reasons.any(|reason| [h2::Reason::FRAME_SIZE_ERROR, h2::Reason::PROTOCOL_ERROR].contains(&reason))
+        || content_type.is_some_and(|it| !it.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// Joins the status message and its causes, omitting duplicates. If a cause is an I/O error, returns only
@@ -195,6 +192,12 @@ mod tests {
         let refused = failure(Status::from_error(Box::new(refused)));
         assert_eq!((refused.kind, refused.sent), (EndpointErrorKind::Unreachable, false));
         assert_eq!(failure(Status::unimplemented("")).kind, EndpointErrorKind::NotFlotilla);
+    }
+
+    #[test]
+    fn text_of_a_node_never_shows_another_protocol() {
+        let status = Status::internal("the call to node 2 failed: PROTOCOL_ERROR");
+        assert_eq!(EndpointError::from_status("a:1", &status).kind, EndpointErrorKind::Broken);
     }
 
     #[test]

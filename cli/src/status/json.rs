@@ -54,7 +54,7 @@ fn node(view: &ClusterView, probed: &ProbedNode) -> Value {
     let mut value = match &probed.status {
         Ok(status) => node_status(status, &probed.address),
         Err(reason) => {
-            json!({ "node": probed.node, "address": probed.address, "reachable": false, "error": reason })
+            json!({ "node": probed.node, "address": probed.address, "reachable": false, "error": reason.message })
         }
     };
     let liveness = view.scheduler.as_ref().and_then(|scheduler| show::node_liveness(scheduler, probed.node));

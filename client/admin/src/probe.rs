@@ -11,6 +11,7 @@ use std::time::Duration;
 use flotilla_client::rpc::{RpcClient, RpcFuture};
 use flotilla_client::{ClientError, EndpointError, EndpointErrorKind, ensure_same_cluster};
 use flotilla_env::net::ConnectionClass;
+use flotilla_env::net::is_connection_refused;
 use flotilla_env::{Environment, dns};
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusRequest, GetSchedulerStatusResponse, QueryRequest, QueryResponse, Registry,
@@ -62,6 +63,8 @@ pub enum ProbeError {
 pub struct FailedCall {
     /// What callers decide by, because another release may word the message differently.
     pub kind: EndpointErrorKind,
+    /// Whether the host has refused the connection, which shows that no process listens at the address.
+    pub is_refused: bool,
     /// The root cause.
     pub message: String,
 }
@@ -69,12 +72,16 @@ pub struct FailedCall {
 impl FailedCall {
     /// Classifies `status`, and describes it with `message`.
     pub fn new(status: &Status, message: impl Into<String>) -> Self {
-        Self { kind: EndpointError::from_status("", status).kind, message: message.into() }
+        Self {
+            kind: EndpointError::from_status("", status).kind,
+            is_refused: is_connection_refused(status),
+            message: message.into(),
+        }
     }
 
     /// Returns the failure of a call that was not made.
     pub fn unreachable(message: impl Into<String>) -> Self {
-        Self { kind: EndpointErrorKind::Unreachable, message: message.into() }
+        Self { kind: EndpointErrorKind::Unreachable, is_refused: false, message: message.into() }
     }
 }
 
@@ -302,7 +309,7 @@ impl Prober {
         else {
             let message =
                 dns::explain_timeout(address, format!("no response within {}", format::duration(timeout)));
-            return Err(FailedCall { kind: EndpointErrorKind::TimedOut, message });
+            return Err(FailedCall { kind: EndpointErrorKind::TimedOut, is_refused: false, message });
         };
         result.map_err(|status| FailedCall::from(&status))
     }
@@ -352,11 +359,7 @@ impl<'a> Probe<'a> {
         if response.as_ref().is_ok_and(|response| response.metadata().contains_key(RELAY_METADATA)) {
             self.relayed.lock().insert(address.clone());
         }
-        ProbedNode {
-            node,
-            address,
-            status: response.map(Response::into_inner).map_err(|failure| failure.message),
-        }
+        ProbedNode { node, address, status: response.map(Response::into_inner) }
     }
 
     async fn status_all(&self, nodes: Vec<(u64, String)>) -> Vec<ProbedNode> {
@@ -408,7 +411,7 @@ impl<'a> Probe<'a> {
         let nodes: Vec<_> = nodes.map(|probed| (probed.node, probed.address.clone())).collect();
         for mut probed in Probe::new(&direct).status_all(nodes).await {
             verify_identity(&mut probed, &view.cluster, &view.registry);
-            view.relayed.extend(probed.status.err().map(|reason| (probed.node, reason)));
+            view.relayed.extend(probed.status.err().map(|failure| (probed.node, failure.message)));
         }
     }
 }
@@ -490,14 +493,17 @@ fn verify_identities(view: &mut ClusterView) {
 fn verify_identity(probed: &mut ProbedNode, cluster: &str, registry: &Registry) {
     let Ok(status) = &probed.status else { return };
     if status.cluster != cluster {
-        probed.status =
-            Err(format!("the address is in use by a node of another cluster ({})", status.cluster));
+        probed.status = Err(FailedCall::unreachable(format!(
+            "the address is in use by a node of another cluster ({})",
+            status.cluster
+        )));
     } else if is_other_bootstrap(status, registry) {
         let reason = "the address is in use by a node with this cluster's id that another flotilla init \
                       created; to add it to this cluster, start it with an empty data directory";
-        probed.status = Err(reason.to_owned());
+        probed.status = Err(FailedCall::unreachable(reason));
     } else if probed.node != 0 && probed.node != status.node {
-        probed.status = Err(format!("the address is in use by node {}", status.node));
+        probed.status =
+            Err(FailedCall::unreachable(format!("the address is in use by node {}", status.node)));
     } else {
         probed.node = status.node;
     }

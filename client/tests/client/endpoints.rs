@@ -76,6 +76,31 @@ async fn foreign_grpc_server_is_not_flotilla() {
 }
 
 #[tokio::test]
+async fn http2_web_server_is_not_flotilla() {
+    let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = socket.accept().await {
+            tokio::spawn(async move {
+                let mut connection = h2::server::handshake(stream).await.unwrap();
+                while let Some(Ok((request, mut respond))) = connection.accept().await {
+                    let page =
+                        http::Response::builder().header("content-type", "text/html").body(()).unwrap();
+                    let mut body = respond.send_response(page, false).unwrap();
+                    body.send_data("<html></html>".into(), true).unwrap();
+                    tokio::spawn(async move {
+                        let mut request = request.into_body();
+                        while let Some(Ok(_)) = request.data().await {}
+                    });
+                }
+            });
+        }
+    });
+    let error = connect_error(&address).await;
+    assert_eq!(error.kind(), ErrorKind::NotFlotilla, "{error}");
+}
+
+#[tokio::test]
 async fn unresolvable_host_is_unreachable() {
     let error = connect_error("no-such-host.invalid:7101").await;
     assert_eq!(error.kind(), ErrorKind::Unreachable, "{error}");

@@ -220,7 +220,9 @@ impl HttpClient {
             return Ok(response);
         }
         let mode = if is_create_only { WriteMode::CreateOnly } else { WriteMode::Overwrite };
-        Err(RequestFailure::from_response(status, &read_body(response, activity).await?, mode))
+        let content_type = response.headers().get(http::header::CONTENT_TYPE).and_then(|it| it.to_str().ok());
+        let content_type = content_type.unwrap_or_default().to_ascii_lowercase();
+        Err(RequestFailure::from_response(status, &content_type, &read_body(response, activity).await?, mode))
     }
 }
 

@@ -83,10 +83,13 @@ impl RequestFailure {
         Self::refused("invalid response; check that the endpoint is an object store of the URL's kind")
     }
 
-    /// Classifies an error response to a request with this `mode`.
-    pub fn from_response(status: StatusCode, body: &[u8], mode: WriteMode) -> Self {
-        let error = serde_json::from_slice(body).or_else(|_| quick_xml::de::from_reader(body));
-        let error: StoreError = error.unwrap_or_default();
+    /// Classifies an error response to a request with this `mode`. The body is XML unless `content_type` says
+    /// that it is JSON.
+    pub fn from_response(status: StatusCode, content_type: &str, body: &[u8], mode: WriteMode) -> Self {
+        let error: StoreError = match content_type.starts_with("application/json") {
+            true => serde_json::from_slice(body).unwrap_or_default(),
+            false => quick_xml::de::from_reader(body).unwrap_or_default(),
+        };
         Self {
             class: classify(status, &error.code, mode),
             message: safe_message(status, &error),
@@ -152,7 +155,7 @@ impl From<object_store::Error> for RequestFailure {
         let message = error.to_string();
         let status = message.rsplit_once("(code: ").and_then(|(_, code)| code.get(..3)?.parse().ok());
         status.map_or_else(Self::invalid_response, |status| {
-            Self::from_response(status, b"", WriteMode::Overwrite)
+            Self::from_response(status, "", b"", WriteMode::Overwrite)
         })
     }
 }
@@ -279,7 +282,13 @@ mod tests {
     fn classifies_status_and_error_code() {
         let class_of = |status: u16, code: &str, mode| {
             let body = format!("<Error><Code>{code}</Code><Message>m</Message></Error>");
-            RequestFailure::from_response(StatusCode::from_u16(status).unwrap(), body.as_bytes(), mode).class
+            RequestFailure::from_response(
+                StatusCode::from_u16(status).unwrap(),
+                "application/xml",
+                body.as_bytes(),
+                mode,
+            )
+            .class
         };
         let cases = [
             (503, "SlowDown", WriteMode::Overwrite, FailureClass::Busy),
@@ -310,7 +319,12 @@ mod tests {
     fn message_omits_echoed_signature() {
         let body = b"<Error><Code>AccessDenied</Code><Message>no X-Amz-Signature=hush</Message>\
             <StringToSign>hush</StringToSign></Error>";
-        let failure = RequestFailure::from_response(StatusCode::FORBIDDEN, body, WriteMode::Overwrite);
+        let failure = RequestFailure::from_response(
+            StatusCode::FORBIDDEN,
+            "application/xml",
+            body,
+            WriteMode::Overwrite,
+        );
         assert_eq!(failure.message, "403 AccessDenied");
     }
 

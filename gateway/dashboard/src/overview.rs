@@ -166,7 +166,7 @@ fn node(view: &ClusterView, probed: &ProbedNode, collection: &Collection) -> Val
         "zone": record.map_or("", |record| &record.zone),
         "draining": record.is_some_and(|record| record.drained),
         "reachable": status.is_some(),
-        "error": probed.status.as_ref().err(),
+        "error": probed.status.as_ref().err().map(|failure| &failure.message),
         "version": status.map(|status| &status.version),
         "uptime_ms": status.map(|status| status.uptime_ms),
         "cpu_percent": status.and_then(|status| status.cpu_percent),

@@ -104,7 +104,7 @@ impl Outage {
                 view.nodes.iter().filter(|it| it.node == node).filter_map(|it| it.status.as_ref().err());
             outage.wiped.contains(&node)
                 || group.reported(node, member).is_some_and(|replica| replica.role == "stopped")
-                || errors.any(|error| error.to_lowercase().contains("connection refused"))
+                || errors.any(|error| error.is_refused)
         };
         outage.is_certain = 2 * voters.iter().filter(is_down).count() >= voters.len();
         outage.is_lasting = !outage.is_certain

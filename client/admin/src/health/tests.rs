@@ -11,6 +11,7 @@ use flotilla_proto::migration_v1::{BackupSchedule, Backups, Cutover, CutoverStat
 
 use super::ProblemKind::*;
 use super::*;
+use crate::probe::FailedCall;
 
 const NOW: u64 = 1_800_000_000_000;
 const HOUR: u64 = 3_600_000;
@@ -83,7 +84,8 @@ fn state(view: &mut ClusterView, gid: usize) -> &mut GroupStatus {
 }
 
 fn kill(view: &mut ClusterView, nodes: &[usize]) {
-    nodes.iter().for_each(|node| view.nodes[node - 1].status = Err("connection refused".to_owned()));
+    let refused = FailedCall { is_refused: true, ..FailedCall::unreachable("connection refused") };
+    nodes.iter().for_each(|node| view.nodes[node - 1].status = Err(refused.clone()));
 }
 
 /// Makes `replica` report that it has had no quorum, and no answer from the `silent` nodes, for `age_ms`.
@@ -220,7 +222,7 @@ fn recovery_is_not_suggested_while_silent_nodes_may_have_a_quorum() {
     lose_quorum(replica(&mut view, 1, 0), &[2, 3], 25_000);
     kill(&mut view, &[2, 3]);
     assert!(assess(&view).problems[0].next_step.contains("flotilla recover"));
-    view.nodes[2].status = Err("no response within 3s".to_owned());
+    view.nodes[2].status = Err(FailedCall::unreachable("no response within 3s"));
     assert!(
         assess(&view).problems.iter().all(|problem| !problem.next_step.to_lowercase().contains("recover"))
     );

@@ -10,6 +10,8 @@ use flotilla_proto::migration_v1::GetBackupsResponse;
 /// The time that a program which polls the cluster lets pass for each node.
 const POLL_DELAY_PER_NODE: Duration = Duration::from_millis(10);
 
+use crate::probe::FailedCall;
+
 /// The result of querying one node.
 #[derive(Clone, Debug)]
 pub struct ProbedNode {
@@ -18,7 +20,7 @@ pub struct ProbedNode {
     /// The address that was queried.
     pub address: String,
     /// The node's status, or the reason why it could not be fetched.
-    pub status: Result<GetStatusResponse, String>,
+    pub status: Result<GetStatusResponse, FailedCall>,
 }
 
 /// The state of a cluster. It is not a consistent snapshot, because the nodes respond at different times.
