@@ -25,14 +25,7 @@ pub fn millis(ms: u64) -> String {
 
 /// Formats a measured size, rounded for display: `17 B`, `1.5 MiB`.
 pub fn bytes(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut amount = bytes as f64;
-    let mut unit = 0;
-    while amount >= 1024.0 && unit + 1 < UNITS.len() {
-        amount /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{bytes} B") } else { format!("{amount:.1} {}", UNITS[unit]) }
+    bytesize::ByteSize(bytes).display().iec().to_string()
 }
 
 /// Formats ascending numbers as ranges: `0-3, 7, 9-12`.

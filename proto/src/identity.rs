@@ -15,8 +15,9 @@ pub const BOOTSTRAP_METADATA: &str = "flotilla-bootstrap-id";
 const REJECTION_METADATA: &str = "flotilla-rejection";
 
 /// Why a node rejected a request without executing it. Callers decide by this, because the text of another
-/// error may quote that of a rejection.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// error may quote that of a rejection. The names of the variants are part of the protocol.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::EnumString, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Rejection {
     /// The request names another cluster id.
     WrongCluster,
@@ -35,33 +36,13 @@ pub enum Rejection {
 impl Rejection {
     /// Returns `status` with this reason in its metadata.
     pub fn mark(self, mut status: Status) -> Status {
-        status.metadata_mut().insert(REJECTION_METADATA, MetadataValue::from_static(self.name()));
+        status.metadata_mut().insert(REJECTION_METADATA, MetadataValue::from_static(self.into()));
         status
     }
 
     /// Returns the reason with which `status` is marked, if any.
     pub fn of(status: &Status) -> Option<Self> {
-        let name = status.metadata().get(REJECTION_METADATA)?;
-        let all = [
-            Self::WrongCluster,
-            Self::OtherBootstrap,
-            Self::WrongPort,
-            Self::Protocol,
-            Self::Denied,
-            Self::Tls,
-        ];
-        all.into_iter().find(|rejection| name == rejection.name())
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::WrongCluster => "wrong-cluster",
-            Self::OtherBootstrap => "other-bootstrap",
-            Self::WrongPort => "wrong-port",
-            Self::Protocol => "protocol",
-            Self::Denied => "denied",
-            Self::Tls => "tls",
-        }
+        status.metadata().get(REJECTION_METADATA)?.to_str().ok()?.parse().ok()
     }
 }
 

@@ -1,7 +1,8 @@
 //! The phases that a node reports during a restore.
 
 /// The phase of a restore, or the way in which its request has succeeded.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum RestorePhase {
     /// The node checks that the backup is complete.
     Check,
@@ -20,6 +21,7 @@ pub enum RestorePhase {
     /// The cluster serves the restored data.
     Done,
     /// It did so before this request.
+    #[strum(serialize = "already restored")]
     AlreadyRestored,
     /// The cluster is a standby and has caught up.
     Following,
@@ -30,18 +32,6 @@ pub enum RestorePhase {
 impl RestorePhase {
     /// Returns the name in `RestoreProgress` and in the CLI's JSON. It is the same in every release.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Check => "check",
-            Self::Open => "open",
-            Self::Restore => "restore",
-            Self::Count => "count",
-            Self::Base => "base",
-            Self::Increments => "increments",
-            Self::Publish => "publish",
-            Self::Done => "done",
-            Self::AlreadyRestored => "already restored",
-            Self::Following => "following",
-            Self::Abandoned => "abandoned",
-        }
+        self.into()
     }
 }

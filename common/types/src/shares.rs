@@ -9,6 +9,8 @@
 
 use std::collections::BTreeMap;
 
+use strum::VariantArray;
+
 /// The number under which a user's usage is counted. See [`account_of`].
 pub type Account = u64;
 
@@ -20,7 +22,8 @@ pub const UNMETERED: Account = 0;
 pub type Ledger = BTreeMap<Account, u64>;
 
 /// What users share.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum ResourceKind {
     /// The connections to a node's client port.
     GrpcConnections,
@@ -58,45 +61,12 @@ pub enum ResourceKind {
 
 impl ResourceKind {
     /// All resources, in the order of their declaration.
-    pub const ALL: [Self; 16] = [
-        Self::GrpcConnections,
-        Self::HttpConnections,
-        Self::RedisConnections,
-        Self::ConnectionBytes,
-        Self::GrpcCalls,
-        Self::RelayedCalls,
-        Self::Watches,
-        Self::PollBytes,
-        Self::WriteBytes,
-        Self::TransactionBytes,
-        Self::LockWaiterBytes,
-        Self::ThawWaiterBytes,
-        Self::ScriptThreads,
-        Self::Sessions,
-        Self::IdempotencyBytes,
-        Self::PreparedTransactions,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] =
+        *Self::VARIANTS.first_chunk().expect("the lengths are equal");
 
     /// Returns the name in errors, status reports and metrics.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::GrpcConnections => "grpc_connections",
-            Self::HttpConnections => "http_connections",
-            Self::RedisConnections => "redis_connections",
-            Self::ConnectionBytes => "connection_bytes",
-            Self::GrpcCalls => "grpc_calls",
-            Self::RelayedCalls => "relayed_calls",
-            Self::Watches => "watches",
-            Self::PollBytes => "poll_bytes",
-            Self::WriteBytes => "write_bytes",
-            Self::TransactionBytes => "transaction_bytes",
-            Self::LockWaiterBytes => "lock_waiter_bytes",
-            Self::ThawWaiterBytes => "thaw_waiter_bytes",
-            Self::ScriptThreads => "script_threads",
-            Self::Sessions => "sessions",
-            Self::IdempotencyBytes => "idempotency_bytes",
-            Self::PreparedTransactions => "prepared_transactions",
-        }
+        self.into()
     }
 }
 

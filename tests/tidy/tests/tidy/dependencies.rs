@@ -57,7 +57,7 @@ const PURE: [&str; 6] = ["types", "messages", "shardkv", "shardctrler", "cloud-m
 /// The deterministic libraries that pure crates may use. An `indexmap` iterates in insertion order,
 /// regardless of what `foldhash` returns.
 const PURE_MAY_USE: &str = "prost bytes serde serde_json thiserror crc32c zstd blake3 md-5 aes-gcm-siv aead-stream \
-                            xxhash-rust indexmap foldhash hex humantime";
+                            xxhash-rust indexmap foldhash hex humantime crc strum";
 
 /// Libraries that only the named crates may use, so that replacing one changes little.
 const CONFINED: [(&str, &str); 7] = [
