@@ -295,7 +295,7 @@ pub enum MembershipError {
         /// The current leader, if known.
         leader: Option<LeaderInfo>,
     },
-    /// An earlier membership change has not been committed yet.
+    /// An earlier membership change, or the leader's first entry, has not been committed yet.
     #[error("another membership change is in progress: {0}")]
     InProgress(String),
     /// The membership change is invalid, or the target of a leader transfer is not eligible.

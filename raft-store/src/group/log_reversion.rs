@@ -21,6 +21,7 @@ use tokio::time::sleep_until;
 
 use super::Group;
 use super::heartbeat::aligned_deadline;
+use super::members::change_membership;
 use crate::ids::Peer;
 use crate::raft_types::{LogId, Raft, Vote};
 use crate::transport::peer_client::{MemberProgress, PeerClients, Traffic};
@@ -76,7 +77,7 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
 /// strand the group in the joint configuration, where every commit needs a quorum of both voter sets.
 async fn finish_joint_change(raft: &Raft, peers: &PeerClients) {
     let no_op_change = ChangeMembers::AddVoterIds(BTreeSet::new());
-    if let Err(error) = raft.change_membership(no_op_change, false).await {
+    if let Err(error) = change_membership(raft, peers, no_op_change).await {
         tracing::warn!(replica = %peers.local, %error, "cannot leave the joint configuration; will retry");
     }
 }
@@ -143,8 +144,7 @@ async fn remove_reverted_member(raft: &Raft, peers: &PeerClients, member: Member
     let members = [member].into();
     let change =
         if is_voter { ChangeMembers::RemoveVoters(members) } else { ChangeMembers::RemoveNodes(members) };
-    peers.wake(raft).await;
-    if let Err(error) = raft.change_membership(change, false).await {
+    if let Err(error) = change_membership(raft, peers, change).await {
         tracing::warn!(replica = %peers.local, %member, %error, "cannot remove the reverted member");
     }
 }

@@ -85,8 +85,8 @@ impl<M: StateMachine> Group<M> {
     /// # Errors
     /// The same as [`Group::change_members`].
     pub async fn add_learner(&self, member: MemberId, peer: Peer) -> Result<(), MembershipError> {
-        self.inner.peers.wake(self.raft()).await;
-        self.raft().add_learner(member, peer, false).await.map(drop).map_err(membership_error)
+        let change = ChangeMembers::AddNodes([(member, peer)].into());
+        change_membership(self.raft(), &self.inner.peers, change).await
     }
 
     /// Replaces the set of voters, and waits until the membership change is committed. New voters must
@@ -95,14 +95,14 @@ impl<M: StateMachine> Group<M> {
     /// # Errors
     /// - [`MembershipError::NotLeader`] if this replica is not the leader, or loses leadership during the
     ///   change.
-    /// - [`MembershipError::InProgress`] if an earlier change is not committed yet.
+    /// - [`MembershipError::InProgress`] if an earlier change, or this leader's first entry, is not
+    ///   committed yet.
     /// - [`MembershipError::Refused`] if the resulting membership is invalid.
     /// - [`MembershipError::Unknown`] if the membership change may or may not take effect.
     /// - [`MembershipError::Stopped`] if the replica has stopped.
     pub async fn change_members(&self, voters: BTreeSet<MemberId>) -> Result<(), MembershipError> {
-        self.inner.peers.wake(self.raft()).await;
         let change = ChangeMembers::ReplaceAllVoters(voters);
-        let changed = self.raft().change_membership(change, false).await.map(drop).map_err(membership_error);
+        let changed = change_membership(self.raft(), &self.inner.peers, change).await;
         changed.inspect(|()| self.inner.peers.faults.hit(code_probe::REPLICA_REPLACED))
     }
 
@@ -112,9 +112,7 @@ impl<M: StateMachine> Group<M> {
     /// [`MembershipError::Refused`] if one of `members` is a voter. Otherwise the same as
     /// [`Group::change_members`].
     pub async fn remove_learners(&self, members: BTreeSet<MemberId>) -> Result<(), MembershipError> {
-        self.inner.peers.wake(self.raft()).await;
-        let change = ChangeMembers::RemoveNodes(members);
-        self.raft().change_membership(change, true).await.map(drop).map_err(membership_error)
+        change_membership(self.raft(), &self.inner.peers, ChangeMembers::RemoveNodes(members)).await
     }
 
     /// Updates the addresses of existing members in the Raft membership. Never adds a member.
@@ -131,9 +129,7 @@ impl<M: StateMachine> Group<M> {
         if let Some(unknown) = peers.keys().find(|id| !known(id)) {
             return Err(MembershipError::Refused(format!("{unknown} is not a member")));
         }
-        self.inner.peers.wake(self.raft()).await;
-        let change = ChangeMembers::SetNodes(peers);
-        self.raft().change_membership(change, true).await.map(drop).map_err(membership_error)
+        change_membership(self.raft(), &self.inner.peers, ChangeMembers::SetNodes(peers)).await
     }
 
     /// Returns each member's replication lag in entries, or `None` for a member whose match index is not
@@ -287,6 +283,32 @@ impl<M: StateMachine> Group<M> {
         let is_slow = |id: &&MemberId| voters.get(id).is_some_and(|peer| slow_nodes.contains(&peer.node));
         members.iter().filter(is_eligible).min_by_key(|id| (is_slow(id), lag_of(id), tie_break(id))).copied()
     }
+}
+
+/// Wakes the group, and waits until `change` is committed. A voter that it demotes leaves the group.
+///
+/// A leader may change the members only after it has committed an entry of its own term. An earlier leader
+/// may have appended another change that this one has never seen, and could otherwise still win an election
+/// with it: the completion and the rollback of a joint membership have quorums that do not overlap.
+pub(super) async fn change_membership(
+    raft: &Raft,
+    peers: &PeerClients,
+    change: ChangeMembers<MemberId, Peer>,
+) -> Result<(), MembershipError> {
+    peers.wake(raft).await;
+    let metrics = raft.metrics().borrow_watched().clone();
+    let committed_term = metrics.local_committed.map_or(0, |id| id.leader_id.term);
+    if metrics.state == openraft::ServerState::Leader && committed_term < metrics.current_term {
+        return Err(MembershipError::InProgress("this leader has not committed an entry yet".to_owned()));
+    }
+    // The replica may be elected again before openraft sees the change.
+    let committed_leader_id = openraft::alias::CommittedLeaderIdOf::<C>::new(committed_term);
+    let same_term = openraft::raft::Precondition::CommittedLeaderId { committed_leader_id };
+    let retain = !matches!(
+        change,
+        ChangeMembers::ReplaceAllVoters(_) | ChangeMembers::AddVoterIds(_) | ChangeMembers::RemoveVoters(_)
+    );
+    raft.change_membership_if(change, retain, [same_term]).await.map(drop).map_err(membership_error)
 }
 
 /// Starts a leader transfer and ends the hibernation. The leader accepts no writes from now on, so if the

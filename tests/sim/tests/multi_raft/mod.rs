@@ -8,6 +8,7 @@ mod cluster;
 mod distant_writes;
 mod hibernation;
 mod leader_checks;
+mod membership;
 mod one_way_links;
 mod shared_streams;
 mod snapshots;
