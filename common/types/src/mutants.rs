@@ -66,6 +66,8 @@ mutants! {
     ReadTasksLeak = "read-tasks-leak",
     /// A leader that makes no progress keeps its leadership.
     StalledLeaderStays = "stalled-leader-stays",
+    /// A new leader sends entries to a learner before it has committed one of its own term.
+    LearnerNotHeld = "learner-not-held",
     /// A snapshot is installed without its session rows.
     SessionsNotInSnapshot = "sessions-not-in-snapshot",
     /// After installing a snapshot, a replica keeps its old in-memory state machine on top of the new data.

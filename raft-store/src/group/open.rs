@@ -77,6 +77,7 @@ impl<M: StateMachine> Group<M> {
             }
             _ => StoreError::Stopped { replica: id, reason: error_chain(&error) },
         })?;
+        peers.server_metrics.get_or_init(|| raft.server_metrics());
         let (raft_state, role, stop_reason) = spawn_status_tasks(env, &raft, &replica, &peers);
         let spawner = env.spawner.child();
         let (proposals, proposal_task) = ProposalQueue::new(
@@ -173,6 +174,7 @@ fn new_peer_clients(
         cluster: store.identity().cluster,
         local: id,
         log,
+        server_metrics: Default::default(),
         timings: timings.clone(),
         heartbeat_origin: store.heartbeat_origin,
         addresses: store.addresses.clone(),

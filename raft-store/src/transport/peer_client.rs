@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_env::Spawner;
@@ -14,8 +14,11 @@ use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::raft_service_client::RaftServiceClient;
 use flotilla_types::{ClusterId, MemberId, NodeId};
 use futures::Stream;
+use openraft::alias::WatchReceiverOf;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
+use openraft::metrics::RaftServerMetrics;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
@@ -95,6 +98,8 @@ pub(crate) struct PeerState {
     pub cluster: ClusterId,
     pub local: ReplicaId,
     pub log: Arc<ReplicaLog>,
+    /// Set once openraft has started.
+    pub server_metrics: OnceLock<WatchReceiverOf<C, RaftServerMetrics<C>>>,
     pub timings: RaftTimings,
     /// The origin of the node-wide heartbeat ticks.
     pub heartbeat_origin: Instant,
@@ -133,6 +138,12 @@ impl PeerClients {
     /// Returns the peer's latest known address, falling back to the one in the Raft membership.
     pub fn address_of(&self, peer: &Peer) -> String {
         self.addresses.read().get(&peer.node).unwrap_or(&peer.address).clone()
+    }
+
+    /// Returns whether `member` is known to vote in this replica's latest membership.
+    pub fn is_voter(&self, member: MemberId) -> bool {
+        let metrics = self.server_metrics.get().map(WatchReceiver::borrow_watched);
+        metrics.is_some_and(|metrics| metrics.membership_config.voter_ids().any(|voter| voter == member))
     }
 
     pub fn route_to(&self, member: MemberId) -> Route {

@@ -183,6 +183,9 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
             // Every request carries the commit index, so it supersedes an earlier one without entries.
             while self.next.as_ref().is_none_or(|next| next.entries.is_empty()) && self.read_request(cx) {}
             let Some(request) = self.next.take() else { return Ok(()) };
+            if self.is_held(&request) {
+                return Err(Status::aborted("a learner gets no entries until this leader has committed one"));
+            }
             let (bytes, is_large) = measure(&request);
             let is_on_shared_stream = matches!(self.stream, Some((StreamKind::Entries, _)));
             let is_paused = self.client.peers.quorum.is_paused();
@@ -201,6 +204,18 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
             }
             self.send(&request, bytes, is_large)?;
         }
+    }
+
+    /// Returns whether `request` would give entries to a learner before this leader has committed its first.
+    ///
+    /// If the leader were lost then, the learner could have the best log. It does not campaign, and would
+    /// refuse its vote to a voter that needs it because of an uncommitted joint membership. The first commit
+    /// never waits for a learner, and the membership cannot change before it, so a later pipeline succeeds.
+    fn is_held(&self, request: &AppendEntriesRequest<C>) -> bool {
+        request.leader_commit.is_none_or(|id| id.leader_id.term < request.vote.leader_id.term)
+            && !request.entries.is_empty()
+            && !self.client.peers.is_voter(self.client.target)
+            && !mutants::is_injected(Mutant::LearnerNotHeld)
     }
 
     /// Moves a request from `input` to `next`. Returns `false` if none is ready.

@@ -7,8 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_checker::history::HistoryLine;
+use flotilla_checker::history::{HistoryLine, NodeView};
 use flotilla_node::code_probe;
+use flotilla_types::GroupId;
 use flotilla_workload::HistorySink as _;
 use futures::FutureExt as _;
 use tokio::sync::Notify;
@@ -90,6 +91,28 @@ impl Monitor {
         }
     }
 
+    /// Checks that no learner has an entry of a leader that has not committed one. The loss of that leader
+    /// could leave a majority without a candidate that can win.
+    fn check_learners(&self, views: &[NodeView]) {
+        let group =
+            |node, gid| self.world.host(node).with_node(|it| it.replicas().shard_group(GroupId(gid)))?;
+        for (node, learner) in observe::replicas(views).filter(|(_, replica)| replica.role == "learner") {
+            let gid = learner.gid;
+            let Some((leader_node, leader)) = observe::find_leader(views, gid) else { continue };
+            let Some(state) = group(leader_node, gid).map(|it| it.status().raft_state) else { continue };
+            let has_committed = state.applied_term >= leader.term || state.committed > state.applied;
+            let last_term = group(node, gid).and_then(|it| it.last_log_id()).map(|(term, _)| term);
+            if !has_committed && (learner.incarnation, last_term) == (leader.incarnation, Some(leader.term)) {
+                let message = format!(
+                    "the learner of group {gid} on node {node} has an entry of term {}, whose leader has \
+                     committed none",
+                    leader.term
+                );
+                self.world.record_violation("learners", message);
+            }
+        }
+    }
+
     fn poll(&mut self) {
         self.polls += 1;
         let should_record = self.polls.is_multiple_of(RECORD_EVERY_POLLS);
@@ -104,7 +127,9 @@ impl Monitor {
             self.check_divergence();
         }
         let digests = if should_record { Digests::Compute } else { Digests::Skip };
-        for view in observe::poll_nodes(&self.world, digests) {
+        let views = observe::poll_nodes(&self.world, digests);
+        self.check_learners(&views);
+        for view in views {
             self.world.trace.record(&view);
             self.world.check_view(&view);
             if should_record {

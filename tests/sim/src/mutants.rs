@@ -110,6 +110,10 @@ const fn sim_flags(bug: Mutant) -> &'static str {
             "--admins 0 --clients 3 --classes crash,disk --with crash,disk --failpoints forced_hand_over"
         ),
         Mutant::StalledLeaderStays => "--partial-failure true --faults-ms 2000 --migrates false",
+        // Needs an election during a replica change, and a first commit that takes long.
+        Mutant::LearnerNotHeld => light_flags!(
+            "--clients 1 --admins 2 --classes network,disk --with network,disk --failpoints forced_hand_over"
+        ),
         Mutant::StaleRead => "--with partition",
         // Needs many clients that read from the old leader what others have written through the new one.
         Mutant::LateAckConfirmsRead | Mutant::CheckIgnoresTerm => {

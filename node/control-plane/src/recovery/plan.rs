@@ -347,8 +347,8 @@ fn is_quorum(log: &InspectedReplica, counts: impl Fn(u64) -> bool) -> bool {
 
 /// Returns whether one of the replicas with these `logs` can get the votes of enough `available` members.
 ///
-/// A majority is not always enough. If a leader is lost during a membership change, its last entries may have
-/// reached only a learner. That one does not campaign, and refuses its vote to a candidate that needs it.
+/// A majority is not always enough. The entries of a lost leader of release 0.2.0 or earlier may have reached
+/// only a learner. That one does not campaign, and refuses its vote to a candidate that needs it.
 fn can_elect_leader(logs: &[&InspectedReplica], available: &BTreeSet<u64>) -> bool {
     let last = |log: &InspectedReplica| (log.last_term, log.last_index);
     logs.iter().any(|candidate| {

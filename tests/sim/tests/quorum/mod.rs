@@ -6,11 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientError, ClientOptions};
-use flotilla_node::recovery::Operator;
 use flotilla_proto::kv_v1::ReplicaStatus;
 use flotilla_sim::host::Crash;
 use flotilla_sim::net::address;
-use flotilla_sim::observe;
 use flotilla_sim::world::World;
 use flotilla_types::GroupId;
 use futures::future::join_all;
@@ -206,9 +204,9 @@ fn ttl_under_clock_skew_names_the_clock() {
 }
 
 /// Node 1 is replacing node 6. Only the first leader has the joint membership, so it needs the learner's
-/// vote, and the learner alone has an entry of the second leader.
+/// vote. The second leader reaches only the learner, which would refuse that vote if it had an entry from it.
 #[test]
-fn majority_that_cannot_elect_a_leader_after_a_replica_change_is_recovered() {
+fn majority_elects_a_leader_after_losing_one_that_reached_only_the_learner() {
     scripted::with_cluster(scripted::plan(6, 1, vec![(1, vec![4, 5, 6])]), async |world, client| {
         scripted::place_leader(&world, &client, 1, 4).await;
         let replica = |node| world.host(node).with_node(|it| it.replicas().shard_group(GroupId(1))).flatten();
@@ -227,15 +225,11 @@ fn majority_that_cannot_elect_a_leader_after_a_replica_change_is_recovered() {
         let is_elected = || replica(5)?.is_leader().then_some(());
         scripted::poll_every(Duration::from_millis(1), "node 5 is elected", is_elected).await;
         world.net.block(5, 6);
-        scripted::wait_until("the learner has the new term", || (term(1) > term(4)).then_some(())).await;
+        let follows = || (replica(1)?.watch().borrow().leader.as_ref()?.1.node.get() == 5).then_some(());
+        scripted::wait_until("the learner follows node 5", follows).await;
+        sleep(Duration::from_millis(500)).await;
         world.crash(5, Crash::PowerCut);
         world.net.heal_all();
-        sleep(Duration::from_secs(30)).await;
-        assert_eq!(observe::leader(&world, 1), None);
-
-        let operator = Operator::new(world.client_env(2), vec![address(1)]);
-        let plan = operator.plan(&[5].into(), None).await.expect("a plan");
-        operator.begin(&plan, Instant::now() + scripted::WAIT_TIMEOUT).await.expect("a recovery");
         let found = client.with_timeout(scripted::WAIT_TIMEOUT).get("key").await.expect("a read");
         assert_eq!(found.expect("the key").value, "value");
     });
