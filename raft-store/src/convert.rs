@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::{ClusterId, MemberId};
-use openraft::raft::{StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendError, AppendResult};
 
 use crate::ids::{Peer, ReplicaId};
 use crate::raft_types::{
@@ -190,26 +190,26 @@ pub(crate) fn append_request_to_pb(
     }
 }
 
-pub(crate) fn append_reply_to_pb(result: &StreamAppendResult<C>, clock_ms: u64) -> pb::AppendReply {
+pub(crate) fn append_reply_to_pb(result: &AppendResult<C>, clock_ms: u64) -> pb::AppendReply {
     let result = match result {
         Ok(matched) => {
             pb::append_reply::Result::Matched(pb::Matched { log_id: matched.as_ref().map(log_id_to_pb) })
         }
-        Err(StreamAppendError::Conflict(id)) => pb::append_reply::Result::Conflict(log_id_to_pb(id)),
-        Err(StreamAppendError::HigherVote(higher)) => {
-            pb::append_reply::Result::HigherVote(vote_to_pb(higher))
+        Err(AppendError::Conflict { log_id, hint: _ }) => {
+            pb::append_reply::Result::Conflict(log_id_to_pb(log_id))
         }
+        Err(AppendError::HigherVote(higher)) => pb::append_reply::Result::HigherVote(vote_to_pb(higher)),
     };
     pb::AppendReply { result: Some(result), clock_ms, ..pb::AppendReply::default() }
 }
 
-pub(crate) fn append_reply_from_pb(reply: pb::AppendReply) -> Result<StreamAppendResult<C>, MalformedError> {
+pub(crate) fn append_reply_from_pb(reply: pb::AppendReply) -> Result<AppendResult<C>, MalformedError> {
     Ok(match required(reply.result, "an append's result")? {
         pb::append_reply::Result::Matched(matched) => Ok(matched.log_id.as_ref().map(log_id_from_pb)),
-        pb::append_reply::Result::Conflict(id) => Err(StreamAppendError::Conflict(log_id_from_pb(&id))),
-        pb::append_reply::Result::HigherVote(higher) => {
-            Err(StreamAppendError::HigherVote(vote_from_pb(&higher)))
+        pb::append_reply::Result::Conflict(id) => {
+            Err(AppendError::Conflict { log_id: log_id_from_pb(&id), hint: None })
         }
+        pb::append_reply::Result::HigherVote(higher) => Err(AppendError::HigherVote(vote_from_pb(&higher))),
     })
 }
 

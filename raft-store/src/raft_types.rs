@@ -36,13 +36,13 @@ pub(crate) type Raft = openraft::Raft<C, RaftStateMachineImpl>;
 pub(crate) type LogId = alias::LogIdOf<C>;
 pub(crate) type Vote = alias::VoteOf<C>;
 pub(crate) type Entry = alias::EntryOf<C>;
-pub(crate) type Payload = openraft::EntryPayload<Commands, MemberId, Peer>;
+pub(crate) type Payload = openraft::EntryPayload<Commands, Membership>;
 pub(crate) type Membership = openraft::Membership<MemberId, Peer>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<C>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<C>;
 
 /// The payload of a normal log entry. It is encoded once and shared by the log, replication and apply.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Commands {
     /// An encoded `CommandBatch`.
     pub batch: Bytes,

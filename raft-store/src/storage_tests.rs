@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use flotilla_env::Environment;
 use flotilla_proto::raft_v1 as pb;
-use flotilla_types::{ClusterId, ConfigNum, GroupId, MemberId, NodeId};
+use flotilla_types::{ClusterId, ConfigNum, GroupId, MemberId, NodeId, Wire};
 use futures::{StreamExt, stream};
 use openraft::storage::RaftStateMachine;
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -18,13 +18,13 @@ use crate::ids::ReplicaId;
 use crate::log::replica_log::{ReplicaLog, read_log_record};
 use crate::log::store::LogStore;
 use crate::log::writer::Completion;
-use crate::raft_types::{C, Entry, LogId, Payload, Runtime, SnapshotMeta};
+use crate::raft_types::{C, Commands, Entry, LogId, Payload, Runtime, SnapshotMeta};
 use crate::state::dir::ReplicaDir;
 use crate::state::snapshot::StoredSnapshot;
 use crate::state::state_machine::RaftStateMachineImpl;
 use crate::state::view::Replica;
 use crate::store::{Store, StoreOptions};
-use crate::test_machine::TestKv;
+use crate::test_machine::{PUT, TestKv, command};
 
 struct TestStoreBuilder {
     entry_cache_bytes_max: usize,
@@ -88,6 +88,27 @@ async fn log_gap_is_neither_read_nor_applied() {
     let error = machine.apply(apply(&[2, 4])).await.expect_err("a gap");
     assert!(error.to_string().contains("a gap: entry 4"), "{error}");
     assert_eq!(machine.applied_state().await.expect("state").0, Some(entry(1).log_id));
+}
+
+/// openraft holds all entries of the stream in memory, however far apply is behind.
+#[tokio::test(flavor = "multi_thread")]
+async fn entries_that_wait_for_apply_hold_no_commands() {
+    let (_store, mut log, mut machine) = suite_builder(0).build().await.expect("build");
+    let put = |index| {
+        let commands = vec![command(PUT, &format!("key-{index}"), vec![7; 300_000]).to_bytes()];
+        let commands = Commands { batch: pb::CommandBatch { commands }.to_bytes(), ..Commands::default() };
+        Entry { payload: Payload::Normal(commands), ..entry(index) }
+    };
+    let entries = (0..12).map(|index| if index % 4 == 0 { entry(index) } else { put(index) });
+    log.log.append(entries.collect::<Vec<_>>(), Completion::None);
+    let waiting: Vec<_> = log.entries_stream(0..11).await.map(|it| it.expect("an entry")).collect().await;
+    assert!(waiting.iter().all(|it| !matches!(&it.payload, Payload::Normal(commands) if commands.len() > 0)));
+
+    machine.apply(stream::iter(waiting).map(|it| Ok((it, None)))).await.expect("apply");
+    let db = machine.replica.db();
+    let stored = db.engine.snapshot();
+    let is_stored = |index: &u64| stored.get(format!("kkey-{index}").as_bytes()).expect("a read").is_some();
+    assert_eq!((0..12).filter(is_stored).collect::<Vec<_>>(), [1, 2, 3, 5, 6, 7, 9, 10]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

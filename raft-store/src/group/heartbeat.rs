@@ -18,11 +18,13 @@ use flotilla_env::failpoints::failpoint;
 use flotilla_types::MemberId;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::hibernation::HibernatingLeader;
 use super::options::RaftTimings;
 use super::quorum::Replication;
+use super::status::RaftState;
 use crate::raft_types::Raft;
 use crate::transport::leader_check::sender::Check;
 use crate::transport::peer_client::PeerClients;
@@ -32,7 +34,7 @@ use crate::transport::read_index_acks::has_quorum;
 pub(crate) const IDLE_INTERVAL: Duration = Duration::from_millis(RaftTimings::IDLE_HEARTBEAT_MS);
 
 /// Sends heartbeats while this replica is the leader. Runs until the replica stops.
-pub(crate) async fn run(raft: Raft, peers: PeerClients) {
+pub(crate) async fn run(raft: Raft, peers: PeerClients, mut role: watch::Receiver<RaftState>) {
     let origin = peers.heartbeat_origin;
     let [interval, idle_interval] =
         [peers.timings.heartbeat_ms, peers.timings.idle_heartbeat_ms()].map(Duration::from_millis);
@@ -40,14 +42,13 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients) {
     let mut active_at = Instant::now();
     let mut last_entry = None;
     let mut checking_since = None;
-    // Server metrics change only with the role, vote or membership, so a follower sleeps from one election to
-    // the next.
     let mut server_metrics = raft.server_metrics();
     loop {
         while server_metrics.borrow_and_update().state != ServerState::Leader {
             checking_since = None;
             peers.quorum.set_replication(Replication::Running);
-            if server_metrics.changed().await.is_err() {
+            // A follower's server metrics change with each append, but `role` lets it sleep until an election.
+            if role.changed().await.is_err() {
                 return;
             }
             deadline = next_tick(origin, interval, Instant::now());

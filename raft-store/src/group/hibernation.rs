@@ -10,8 +10,8 @@
 //! Failures must still be noticed as early as before. One task per node therefore lists all hibernating
 //! leaders in one [leader check](crate::transport::leader_check) per peer node, at the interval of idle
 //! heartbeats. A follower that has exactly the leader's log counts that as a heartbeat. It refuses votes for
-//! the duration of the leader lease, and campaigns at the usual time if the checks stop ([`super::ticks`]).
-//! Unlike quiescence based on node liveness, this also notices a single replica that has stopped.
+//! the duration of the leader lease, and campaigns at the [usual time](super::election_timer) if the checks
+//! stop. Unlike quiescence based on node liveness, this also notices a single replica that has stopped.
 //!
 //! Reads do not wake a group, because they need only leader checks. The first write waits for one round of
 //! heartbeats, since openraft accepts proposals only while it knows of a recent quorum.

@@ -17,11 +17,13 @@ use std::time::Duration;
 use flotilla_types::{MemberId, StateMachine};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, ServerState};
+use tokio::sync::watch;
 use tokio::time::sleep_until;
 
 use super::Group;
 use super::heartbeat::aligned_deadline;
 use super::members::change_membership;
+use super::status::RaftState;
 use crate::ids::Peer;
 use crate::raft_types::{LogId, Raft, Vote};
 use crate::transport::peer_client::{MemberProgress, PeerClients, Traffic};
@@ -37,15 +39,14 @@ impl<M: StateMachine> Group<M> {
 }
 
 /// Polls the other members' logs while this replica is the leader. Runs until the replica stops.
-pub(crate) async fn run(raft: Raft, peers: PeerClients) {
-    let mut server_metrics = raft.server_metrics();
+pub(crate) async fn run(raft: Raft, peers: PeerClients, mut role: watch::Receiver<RaftState>) {
     let mut previous_joint = None;
     let mut reported = BTreeSet::new();
     loop {
-        while server_metrics.borrow_and_update().state != ServerState::Leader {
+        while raft.server_metrics().borrow_watched().state != ServerState::Leader {
             reported.clear();
             peers.reverted_voters.lock().clear();
-            if server_metrics.changed().await.is_err() {
+            if role.changed().await.is_err() {
                 return;
             }
         }

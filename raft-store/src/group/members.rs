@@ -287,28 +287,16 @@ impl<M: StateMachine> Group<M> {
 
 /// Wakes the group, and waits until `change` is committed. A voter that it demotes leaves the group.
 ///
-/// A leader may change the members only after it has committed an entry of its own term. An earlier leader
-/// may have appended another change that this one has never seen, and could otherwise still win an election
-/// with it: the completion and the rollback of a joint membership have quorums that do not overlap.
+/// openraft refuses it until the leader has committed an entry of its own term. An earlier leader may have
+/// appended another change that this one has never seen, and could otherwise still win an election with it:
+/// the completion and the rollback of a joint membership have quorums that do not overlap.
 pub(super) async fn change_membership(
     raft: &Raft,
     peers: &PeerClients,
     change: ChangeMembers<MemberId, Peer>,
 ) -> Result<(), MembershipError> {
     peers.wake(raft).await;
-    let metrics = raft.metrics().borrow_watched().clone();
-    let committed_term = metrics.local_committed.map_or(0, |id| id.leader_id.term);
-    if metrics.state == openraft::ServerState::Leader && committed_term < metrics.current_term {
-        return Err(MembershipError::InProgress("this leader has not committed an entry yet".to_owned()));
-    }
-    // The replica may be elected again before openraft sees the change.
-    let committed_leader_id = openraft::alias::CommittedLeaderIdOf::<C>::new(committed_term);
-    let same_term = openraft::raft::Precondition::CommittedLeaderId { committed_leader_id };
-    let retain = !matches!(
-        change,
-        ChangeMembers::ReplaceAllVoters(_) | ChangeMembers::AddVoterIds(_) | ChangeMembers::RemoveVoters(_)
-    );
-    raft.change_membership_if(change, retain, [same_term]).await.map(drop).map_err(membership_error)
+    raft.change_membership(change, false).await.map(drop).map_err(membership_error)
 }
 
 /// Starts a leader transfer and ends the hibernation. The leader accepts no writes from now on, so if the
@@ -371,7 +359,7 @@ fn membership_error(error: RaftError<C, ClientWriteError<C>>) -> MembershipError
             MembershipError::NotLeader { leader: leader_hint(forward) }
         }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(
-            error @ ChangeMembershipError::InProgress(_),
+            error @ (ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_)),
         )) => MembershipError::InProgress(error.to_string()),
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
             MembershipError::Refused(error.to_string())

@@ -19,7 +19,7 @@
 //! * Requests: [`propose`] (with [`linger`], [`entry_window`] and [`sideload`]), [`read`], [`members`],
 //!   [`status`], [`quorum`], [`outage`].
 //! * Log compaction: [`log_compaction`], [`retention`]. Free space and dead data: [`disk_space`].
-//! * Heartbeats and elections: [`heartbeat`], [`hibernation`], [`ticks`], [`fast_failover`].
+//! * Heartbeats and elections: [`heartbeat`], [`hibernation`], [`election_timer`], [`fast_failover`].
 //! * The commit index: [`commit_delay`], [`commit_index`].
 //! * Recovery from damaged disks: [`log_reversion`], [`divergence`], [`corrupt_snapshot`].
 //! * Recovery from a lost quorum: [`force`].
@@ -54,6 +54,7 @@ mod commit_index;
 mod corrupt_snapshot;
 pub(crate) mod disk_space;
 pub(crate) mod divergence;
+mod election_timer;
 mod entry_window;
 mod fast_failover;
 pub mod force;
@@ -74,7 +75,6 @@ mod retention;
 mod sideload;
 pub mod status;
 pub(crate) mod step_down;
-mod ticks;
 
 use log_compaction::{LogCompactor, PurgeOutcome};
 use members::Members;

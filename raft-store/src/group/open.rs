@@ -8,9 +8,11 @@ use flotilla_env::resource::Resource;
 use flotilla_env::{Environment, Spawner};
 use flotilla_types::StateMachine;
 use futures::future::BoxFuture;
-use openraft::errors::Fatal;
+use openraft::ConfigError;
+use openraft::errors::RaftError;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
 
 use super::disk_space::DeadDataEstimator;
 use super::divergence::check_marker;
@@ -20,7 +22,7 @@ use super::propose::ProposalQueue;
 use super::quorum::QuorumTracker;
 use super::read::{LeadershipCheck, ReadQueue};
 use super::status::{RaftState, publish_raft_state};
-use super::{Group, GroupInner, corrupt_snapshot, fast_failover, heartbeat, log_reversion, ticks};
+use super::{Group, GroupInner, corrupt_snapshot, election_timer, fast_failover, heartbeat, log_reversion};
 use crate::blocking::blocking;
 use crate::error::{StoreError, error_chain};
 use crate::ids::ReplicaId;
@@ -66,7 +68,9 @@ impl<M: StateMachine> Group<M> {
             super::force::force_membership(id, &log, forced).await?;
         }
         let applied_at_open = replica.view.read().applied.last;
-        let peers = new_peer_clients(id, log.clone(), store, env, &timings);
+        let spawner = env.spawner.child();
+        let stop = spawner.token().child_token();
+        let peers = new_peer_clients(id, log.clone(), store, env, &timings, stop.clone());
         let memory = store.memory().pool(Share::Applies).clone();
         let raft =
             start_raft(config, peers.clone(), log.clone(), replica.clone(), env.random.next_u64(), memory)
@@ -77,9 +81,8 @@ impl<M: StateMachine> Group<M> {
             }
             _ => StoreError::Stopped { replica: id, reason: error_chain(&error) },
         })?;
-        peers.server_metrics.get_or_init(|| raft.server_metrics());
+        peers.metrics.get_or_init(|| raft.metrics());
         let (raft_state, role, stop_reason) = spawn_status_tasks(env, &raft, &replica, &peers);
-        let spawner = env.spawner.child();
         let (proposals, proposal_task) = ProposalQueue::new(
             raft.clone(),
             raft_state.clone(),
@@ -107,7 +110,7 @@ impl<M: StateMachine> Group<M> {
             replica: replica.clone(),
             peers: peers.clone(),
             append_permits: Semaphore::new(PENDING_APPENDS_MAX),
-            stop: spawner.token().child_token(),
+            stop,
             first_member: log.forced_recovery().first_new_member.into(),
             applied_at_open,
             stager: SideloadStager::default(),
@@ -117,7 +120,7 @@ impl<M: StateMachine> Group<M> {
             vote_requested: LastContact::default(),
             closed_streams: watch::Sender::new(0),
         });
-        spawn_peer_tasks(&handler, env, &spawner);
+        spawn_peer_tasks(&handler, &role, env, &spawner);
         store.progress.register(&handler);
         let estimator = Arc::new(Mutex::new(DeadDataEstimator::new(replica.machine().live_bytes())));
         let dead_data = store.dead_data.lock().entry(id).or_insert(estimator).clone();
@@ -155,7 +158,7 @@ fn start_raft(
     replica: Arc<dyn ErasedReplica>,
     seed: u64,
     memory: Resource,
-) -> BoxFuture<'static, Result<Raft, Fatal<C>>> {
+) -> BoxFuture<'static, Result<Raft, RaftError<C, ConfigError>>> {
     let log_store = LogStore { log: log.clone(), replica_for_invariants: Some(Arc::downgrade(&replica)) };
     let state_machine = RaftStateMachineImpl { replica, log, memory };
     let raft = Raft::new(peers.local.member, config, peers, log_store, state_machine);
@@ -168,13 +171,15 @@ fn new_peer_clients(
     store: &Store,
     env: &Environment,
     timings: &RaftTimings,
+    stop: CancellationToken,
 ) -> PeerClients {
     PeerClients(Arc::new(PeerState {
         network: env.network.clone(),
         cluster: store.identity().cluster,
         local: id,
         log,
-        server_metrics: Default::default(),
+        stop,
+        metrics: Default::default(),
         timings: timings.clone(),
         heartbeat_origin: store.heartbeat_origin,
         addresses: store.addresses.clone(),
@@ -198,20 +203,25 @@ fn new_peer_clients(
     }))
 }
 
-/// Spawns the tasks for heartbeats, election ticks, fast failover, and the detection of reverted logs and
+/// Spawns the tasks for heartbeats, the election timer, fast failover, and the detection of reverted logs and
 /// corrupt snapshots.
-fn spawn_peer_tasks(handler: &Arc<GroupHandler>, env: &Environment, spawner: &Spawner) {
+fn spawn_peer_tasks(
+    handler: &Arc<GroupHandler>,
+    role: &watch::Receiver<RaftState>,
+    env: &Environment,
+    spawner: &Spawner,
+) {
     let GroupHandler { raft, peers, .. } = &**handler;
-    spawner.spawn(log_reversion::run(raft.clone(), peers.clone()));
+    spawner.spawn(log_reversion::run(raft.clone(), peers.clone(), role.clone()));
     spawner.spawn(corrupt_snapshot::run(
         raft.clone(),
         handler.replica.clone(),
         peers.clone(),
         handler.stop.clone(),
     ));
-    spawner.spawn(heartbeat::run(raft.clone(), peers.clone()));
+    spawner.spawn(heartbeat::run(raft.clone(), peers.clone(), role.clone()));
     spawner.spawn(super::step_down::run(raft.clone(), peers.clone()));
-    spawner.spawn(ticks::run(handler.clone(), env.random.clone()));
+    spawner.spawn(election_timer::run(handler.clone(), role.clone(), env.random.clone()));
     spawner.spawn(fast_failover::run(
         raft.clone(),
         peers.clone(),
@@ -334,11 +344,7 @@ async fn open_storage<M: StateMachine>(
     }
     if let Some(newest) = applied.max(snapshot).filter(|id| Some(*id) > log.bounds().last) {
         // The data is ahead of the log, which happens if a log write failed. Restart the log after the data.
-        // A snapshot must cover the purged prefix, or this replica could not catch up another member as
-        // leader.
-        if applied > snapshot {
-            blocking(|| replica.build_snapshot()).map_err(|error| StoreError::from_io(name(), error))?;
-        }
+        // openraft then builds a snapshot that covers the purged prefix.
         // Applied entries are committed. Any entries of an older term that the log has in their place are
         // not, so drop the whole log.
         log.truncate_after(None);

@@ -176,8 +176,7 @@ pub(crate) fn raft_config(name: String, timings: &RaftTimings) -> Result<openraf
     let config = openraft::Config {
         cluster_name: name,
         // `group::heartbeat` sends the heartbeats of all groups together. openraft uses `heartbeat_interval`
-        // only as the reply timeout, and to derive how often a follower checks its election timeout (five
-        // times per interval).
+        // only as the reply timeout.
         enable_heartbeat: false,
         heartbeat_interval: timings.heartbeat_reply_ms_max(),
         election_timeout_min: timings.election_ms_min,
@@ -192,13 +191,12 @@ pub(crate) fn raft_config(name: String, timings: &RaftTimings) -> Result<openraf
         // The initial delay after a replication failure, doubled on each further failure. Keep it short: it
         // precedes the first request of the next stream, so if another member is down, all writes wait for
         // it. `transport::replication` has its own backoff for unreachable peers.
-        backoff: "10ms".to_owned(),
+        backoff: Some("10ms".to_owned()),
         // Replicate entries in parallel with the leader's own fsync.
         broadcast_submitted_on_append: Some(true),
         // A member that cannot reach a quorum must not disrupt the others by raising the term.
         enable_pre_vote: Some(true),
-        // A restarted leader that resumed its term would use its old no-op entry as the read index, so reads
-        // could be stale.
+        // A restarted leader would campaign at once and without a pre-vote, and so depose its successor.
         enable_leader_restore: Some(false),
         // `group::heartbeat` implements this itself.
         quorum_loss_probe_interval: None,

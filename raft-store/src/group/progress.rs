@@ -289,10 +289,6 @@ fn sample(handler: &GroupHandler, node: &NodeStages, limit: u32) {
     let cause = stages.iter().find(|(_, stage)| stage.has_stalled).map(|(cause, _)| *cause);
     state.stall = cause.map(|cause| Stall { cause, since: before.map_or_else(Instant::now, |it| it.since) });
     drop(state);
-    // A stalled replica campaigns only if the others have failed to elect a leader. It may have the only
-    // complete log, which it can then pass on.
-    let timeout = 3 * peers.timings.quorum_timeout();
-    handler.raft.runtime_config().elect(cause.is_none() || peers.quorum.missing_for() >= Some(timeout));
     let Some(cause) = cause else { return };
     progress.stalled.notify_one();
     if before.is_none() {

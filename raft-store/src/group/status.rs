@@ -118,6 +118,8 @@ pub(crate) async fn publish_raft_state(
     let mut published_metrics = None;
     loop {
         let mut current_metrics = server_metrics.borrow_watched().clone();
+        // This changes with each append, and must not wake the receivers of `role_sender`.
+        current_metrics.last_leader_contact = None;
         if current_metrics.state == ServerState::Leader
             && *deposed_in.borrow() == Some(current_metrics.vote.leader_id.term)
         {

@@ -10,10 +10,10 @@ use futures::stream::{self, Stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, RaftLogReader};
 
-use super::replica_log::{READ_BYTES_MAX, ReplicaLog, next_index};
+use super::replica_log::{READ_BYTES_MAX, ReplicaLog};
 use super::writer::Completion;
 use crate::invariants;
-use crate::raft_types::{C, Entry, LogId, Vote};
+use crate::raft_types::{C, Commands, Entry, LogId, Payload, Vote};
 use crate::state::erased::ErasedReplica;
 
 /// openraft's handle to a replica's log. Cheap to clone.
@@ -50,13 +50,20 @@ fn to_index_range(range: impl RangeBounds<u64>) -> Range<u64> {
 }
 
 impl RaftLogReader<C> for LogStore {
+    /// Yields the entries without their commands, which apply reads when it has the memory for them. openraft
+    /// collects the whole stream before apply begins, and limits only the number of entries that wait.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + Send
     where
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
         let read = |(log, range): (Arc<ReplicaLog>, Range<u64>)| async move {
             let end = range.end.min(log.next_index());
-            let entries = log.read(range.start..end, READ_BYTES_MAX)?;
+            let mut entries = log.read(range.start..end, READ_BYTES_MAX)?;
+            for entry in &mut entries {
+                if let Payload::Normal(commands) = &mut entry.payload {
+                    *commands = Commands::default();
+                }
+            }
             // This stream feeds apply, so a gap must be an error. It must not be skipped or end the stream.
             if range.start < end && entries.first().is_none_or(|first| first.log_id.index != range.start) {
                 return Err(log.missing_entry_error(range.start));
@@ -81,9 +88,6 @@ impl RaftLogReader<C> for LogStore {
         let entries = self.log.read(start..end, bytes_max)?;
         match entries.first() {
             Some(first) if first.log_id.index == start => Ok(entries),
-            // `start` was purged: this replica was deposed as leader and has since installed a snapshot. Its
-            // replication tasks are about to stop, so this is not an error.
-            Some(_) if start < next_index(&self.log.bounds().purged) => Ok(Vec::new()),
             Some(_) => Err(self.log.missing_entry_error(start)),
             None => Ok(entries),
         }

@@ -1,5 +1,6 @@
 //! Adapts a replica's applied state to openraft's `RaftStateMachine`.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
@@ -15,8 +16,8 @@ use super::erased::ErasedReplica;
 use super::snapshot::SnapshotHandle;
 use crate::blocking::blocking;
 use crate::error::engine_error_to_io;
-use crate::log::replica_log::ReplicaLog;
-use crate::raft_types::{C, LogId, SnapshotMeta, StoredMembership};
+use crate::log::replica_log::{READ_BYTES_MAX, ReplicaLog};
+use crate::raft_types::{C, Commands, Entry, LogId, Payload, SnapshotMeta, StoredMembership};
 
 type RaftSnapshot = openraft::alias::SnapshotOf<C, SnapshotHandle>;
 
@@ -33,6 +34,26 @@ impl RaftStateMachineImpl {
     /// one replica whose storage hangs does not block the others.
     async fn large_batch_permit(&self) -> Permit {
         self.memory.acquire(UNMETERED, BATCH_WORK_BYTES_MAX.min(self.memory.usable() / 2)).await
+    }
+
+    /// Returns `entry` with its commands, which the log's `entries_stream` leaves out. It reads some of the
+    /// `following` entries too, and keeps them in `read_ahead`.
+    fn with_commands(
+        &self,
+        entry: Entry,
+        following: usize,
+        read_ahead: &mut VecDeque<Entry>,
+    ) -> io::Result<Entry> {
+        if let Some(whole) = read_ahead.pop_front_if(|whole| whole.log_id == entry.log_id) {
+            return Ok(whole);
+        }
+        if entry.payload != Payload::Normal(Commands::default()) {
+            return Ok(entry);
+        }
+        let index = entry.log_id.index;
+        *read_ahead = self.log.read(index..index + 1 + following as u64, READ_BYTES_MAX)?.into();
+        let whole = read_ahead.pop_front_if(|whole| whole.log_id == entry.log_id);
+        whole.ok_or_else(|| self.log.missing_entry_error(index))
     }
 
     /// Waits while the node's write buffers exceed their budget.
@@ -55,6 +76,7 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
     where
         S: Stream<Item = Result<EntryResponder<C>, io::Error>> + Unpin + Send,
     {
+        let mut read_ahead = VecDeque::new();
         loop {
             // Wait before reading the entries, which would take memory in every waiting replica.
             let mut permit = None;
@@ -69,7 +91,9 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
             while !batch.is_full()
                 && let Some(item) = entries.next().await
             {
-                batch.push(item?);
+                let (entry, responder) = item?;
+                let entry = self.with_commands(entry, entries.size_hint().0, &mut read_ahead)?;
+                batch.push((entry, responder));
                 if permit.is_none() && !batch.is_small() {
                     permit = Some(self.large_batch_permit().await);
                 }

@@ -105,7 +105,7 @@ impl GroupHandler {
                 tokio::spawn(async move { raft.append_entries(request).await.is_ok() });
                 Ok(last)
             }
-            false => self.raft.append_entries(request).await.ok()?.into_stream_result(previous, last),
+            false => self.raft.append_entries(request).await.ok()?,
         };
         if accepts_leader(&result) {
             self.on_leader_accepted(Instant::now());
@@ -183,8 +183,8 @@ impl GroupHandler {
         let requested_vote = request.vote;
         // openraft does not see the heartbeats of a hibernating group, so it considers the lease expired.
         let lease = Duration::from_millis(self.peers.timings.election_ms_max);
-        let is_leased =
-            !request.leadership_transfer && self.hibernation_lease().is_some_and(|at| at.elapsed() < lease);
+        let is_leased = request.leadership_transfer_from.is_none()
+            && self.hibernation_lease().is_some_and(|at| at.elapsed() < lease);
         // A pre-vote changes nothing, and yields the other fields of a refusal.
         let response = match pre_vote || is_leased {
             true => self.raft.pre_vote(request).await,
@@ -325,10 +325,6 @@ impl GroupHandler {
             self.on_conflict(vote, conflict).await;
             return Err(Status::unavailable("the snapshot conflicts with the replica's committed log"));
         }
-        if self.commit_from_log(vote, data.meta.last_log_id).await? {
-            tracing::info!(replica = %self.replica.id(), "ignored a snapshot whose entries are in the log");
-            return Ok(vote);
-        }
         let snapshot = Snapshot { meta: data.meta.clone(), snapshot: data };
         let response = self.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped_status)?;
         // The snapshot of a deposed leader is ignored.
@@ -342,19 +338,5 @@ impl GroupHandler {
             );
         }
         Ok(response.vote)
-    }
-
-    /// Commits the log up to `last`, the last entry of a snapshot, if the log extends beyond that entry.
-    /// Returns whether it did, in which case the snapshot is not needed.
-    ///
-    /// A leader sends such a snapshot if the replies to its appends were lost. openraft would install it and
-    /// move its record of the submitted entries back to `last`, which one of its assertions forbids.
-    async fn commit_from_log(&self, vote: Vote, last: Option<LogId>) -> Result<bool, Status> {
-        if last.is_none() || self.peers.log.bounds().last <= last {
-            return Ok(false);
-        }
-        let request =
-            AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
-        Ok(self.raft.append_entries(request).await.map_err(stopped_status)?.is_success())
     }
 }

@@ -18,16 +18,16 @@ use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
-use openraft::metrics::RaftServerMetrics;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{RPCTypes, Snapshot};
+use openraft::{RPCTypes, RaftMetrics};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::appends::sender::{AppendSenders, send_heartbeat};
@@ -98,8 +98,10 @@ pub(crate) struct PeerState {
     pub cluster: ClusterId,
     pub local: ReplicaId,
     pub log: Arc<ReplicaLog>,
+    /// Cancelled when the group shuts down.
+    pub stop: CancellationToken,
     /// Set once openraft has started.
-    pub server_metrics: OnceLock<WatchReceiverOf<C, RaftServerMetrics<C>>>,
+    pub metrics: OnceLock<WatchReceiverOf<C, RaftMetrics<C>>>,
     pub timings: RaftTimings,
     /// The origin of the node-wide heartbeat ticks.
     pub heartbeat_origin: Instant,
@@ -142,7 +144,7 @@ impl PeerClients {
 
     /// Returns whether `member` is known to vote in this replica's latest membership.
     pub fn is_voter(&self, member: MemberId) -> bool {
-        let metrics = self.server_metrics.get().map(WatchReceiver::borrow_watched);
+        let metrics = self.metrics.get().map(WatchReceiver::borrow_watched);
         metrics.is_some_and(|metrics| metrics.membership_config.voter_ids().any(|voter| voter == member))
     }
 
@@ -155,7 +157,10 @@ impl RaftNetworkFactory<C> for PeerClients {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: MemberId, node: &Peer) -> PeerClient {
-        self.client_for(target, node, Traffic::Entries)
+        // openraft also replaces the client when the member's address changes, and keeps its match index.
+        let acknowledged =
+            self.metrics.get().and_then(|it| *it.borrow_watched().replication.as_ref()?.get(&target)?);
+        PeerClient { acknowledged, ..self.client_for(target, node, Traffic::Entries) }
     }
 
     async fn new_heartbeat_client(&mut self, target: MemberId, node: &Peer) -> PeerClient {
@@ -200,8 +205,8 @@ pub(crate) struct PeerClient {
     /// The delay before the next replication pipeline. It doubles with each pipeline that gets no reply, and
     /// unlike openraft's own backoff it ends when the member answers a heartbeat.
     pub backoff: Duration,
-    /// The last entry that the member has acknowledged in this client's pipelines. openraft creates a
-    /// new client for each term, and when the member is added again.
+    /// The last entry that the member has acknowledged to this leader. openraft creates a new client for each
+    /// term, and when the member is added again.
     pub acknowledged: Option<LogId>,
 }
 
@@ -242,7 +247,7 @@ impl PeerClient {
         &self,
         reply: pb::AppendReply,
         sent_at: Instant,
-    ) -> Result<StreamAppendResult<C>, RPCError<C>> {
+    ) -> Result<AppendResult<C>, RPCError<C>> {
         self.peers.clocks.record(self.target, reply.clock_ms, sent_at);
         self.peers.quorum.on_answer(self.target);
         self.peers.disks.record(self.target, reply.disk_pressure());
@@ -271,7 +276,7 @@ impl PeerClient {
             route: Some(self.route().into()),
             vote: Some(convert::vote_to_pb(&rpc.vote)),
             last_log_id: rpc.last_log_id.as_ref().map(convert::log_id_to_pb),
-            leadership_transfer: rpc.leadership_transfer,
+            leadership_transfer: rpc.leadership_transfer_from.is_some(),
             pre_vote: kind == VoteKind::PreVote,
         }
     }
@@ -347,10 +352,10 @@ impl RaftNetworkV2<C> for PeerClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<C>,
-        _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
-        let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        let timeout = Duration::from_millis(self.peers.timings.append_ms_max);
+        option: RPCOption,
+    ) -> Result<AppendResult<C>, RPCError<C>> {
+        // openraft sends no other heartbeat to the member until this one has ended.
+        let timeout = option.hard_ttl();
         let timeout_error = self.timeout_error(RPCTypes::AppendEntries, timeout);
         let term = rpc.vote.leader_id.term;
         let sequence = self.peers.read_index_acks.next_sequence();
@@ -365,12 +370,10 @@ impl RaftNetworkV2<C> for PeerClient {
             self.peers.read_index_acks.record(self.target, term, sequence);
         }
         Ok(match result {
-            Ok(matched) if matched == last => AppendEntriesResponse::Success,
-            Ok(matched) => AppendEntriesResponse::PartialSuccess(matched),
             // A heartbeat names an entry that the member has acknowledged, so this is a log reversion. It
             // is left to `group::log_reversion`, because openraft asserts that there is none.
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::PartialSuccess(None),
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
+            Err(AppendError::Conflict { .. }) => Ok(rpc.prev_log_id),
+            result => result,
         })
     }
 
@@ -378,7 +381,7 @@ impl RaftNetworkV2<C> for PeerClient {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<C>, RPCError<C>>>, RPCError<C>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<C>, RPCError<C>>>, RPCError<C>>>
     where
         S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
     {
@@ -407,7 +410,7 @@ impl RaftNetworkV2<C> for PeerClient {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<openraft::alias::CommittedLeaderIdOf<C>, MemberId, Peer, SnapshotHandle>,
+        snapshot: openraft::alias::SnapshotOf<C, SnapshotHandle>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {

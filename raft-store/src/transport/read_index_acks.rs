@@ -1,17 +1,16 @@
 //! Counts the replies to leader checks, heartbeats and appends that confirm leadership for a read.
 //!
-//! openraft's own count is not enough. It treats the reply to an append as also acknowledging later empty
-//! requests that end at the same entry (`InflightAppendQueue::drain_acked`, alpha.37). A reply that was sent
-//! before an election but arrives after a read has started could then confirm a deposed leader.
+//! openraft's own count would not do, because it does not see [leader checks](super::leader_check), which
+//! confirm most reads and do not wake a hibernating group.
 //!
-//! Here, requests and reads take sequence numbers from one counter, and a reply counts only for its own
-//! request.
+//! Requests and reads take sequence numbers from one counter, and a reply counts only for its own request. One
+//! that was sent before an election, but arrives after a read has started, therefore confirms nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use flotilla_types::MemberId;
-use openraft::raft::{StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendError, AppendResult};
 use tokio::sync::watch;
 
 use crate::raft_types::{C, LogId};
@@ -86,8 +85,8 @@ impl ReadIndexAcks {
 
 /// Returns whether an append result accepts the sender as leader. A log conflict does; only a higher vote
 /// does not.
-pub(crate) fn accepts_leader(result: &StreamAppendResult<C>) -> bool {
-    !matches!(result, Err(StreamAppendError::HigherVote(_)))
+pub(crate) fn accepts_leader(result: &AppendResult<C>) -> bool {
+    !matches!(result, Err(AppendError::HigherVote(_)))
 }
 
 /// Returns whether a quorum of every set in `voters` has acknowledged a request of `term` sent after

@@ -21,7 +21,7 @@ use futures::{FutureExt, Stream, StreamExt};
 use openraft::RPCTypes;
 use openraft::base::BoxStream;
 use openraft::errors::RPCError;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::PollSemaphore;
@@ -33,9 +33,9 @@ use super::peer_client::{PeerClient, network_error, rpc_error};
 use super::read_index_acks::accepts_leader;
 use crate::group::options::large_work_time;
 use crate::log::replica_log::next_index;
-use crate::raft_types::{C, LogId, Payload};
+use crate::raft_types::{C, Payload};
 
-type AppendResult = Result<StreamAppendResult<C>, RPCError<C>>;
+type RpcResult = Result<AppendResult<C>, RPCError<C>>;
 
 /// Bounds of the exponential backoff between pipelines that get no reply.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -47,7 +47,7 @@ const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
 const UNSENT_ENTRIES_MAX: u64 = 4;
 
 /// Starts a pipeline that sends the requests from `input` to the peer, and returns their results.
-pub(super) async fn start<S>(client: &mut PeerClient, input: S) -> BoxStream<'_, AppendResult>
+pub(super) async fn start<S>(client: &mut PeerClient, input: S) -> BoxStream<'_, RpcResult>
 where
     S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
 {
@@ -69,6 +69,7 @@ where
     let timeout = Duration::from_millis(client.peers.timings.append_ms_max);
     let timeout = client.peers.faults.choose(failpoint::EARLY_APPEND_TIMEOUT, timeout, BACKOFF_MIN);
     let resumed = client.peers.quorum.clone().wait_until_resumed();
+    let stopped = client.peers.stop.clone().cancelled_owned();
     let mut pipeline = Some(Pipeline {
         catch_up_permits: PollSemaphore::new(client.peers.streams.catch_up_permits(client.peer.node)),
         next_permit: None,
@@ -78,7 +79,6 @@ where
         next: None,
         in_flight: VecDeque::new(),
         stream: None,
-        stall_detector: StallDetector::default(),
         timeout,
         progress_at: Instant::now(),
         timer: Box::pin(sleep(timeout)),
@@ -91,8 +91,8 @@ where
         pipeline.take_if(|_| !matches!(result, Some(Ok(Ok(_)))));
         Poll::Ready(result)
     });
-    // The wait is part of the stream, because openraft can cancel only that.
-    Box::pin(resumed.map(move |()| results).flatten_stream())
+    // openraft polls the stream to its end even after a shutdown, when nothing would resume replication.
+    Box::pin(resumed.map(move |()| results).flatten_stream().take_until(stopped))
 }
 
 struct Pipeline<'s, S> {
@@ -109,7 +109,6 @@ struct Pipeline<'s, S> {
     in_flight: VecDeque<SentRequest>,
     /// The stream of the latest request. All requests in flight are on it, so that they arrive in order.
     stream: Option<(StreamKind, Arc<AppendSender>)>,
-    stall_detector: StallDetector,
     timeout: Duration,
     /// The latest time at which the pipeline is known to have made progress.
     progress_at: Instant,
@@ -132,7 +131,7 @@ struct SentRequest {
 impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
     /// Sends what can be sent, and returns the next result. Returns `None` once all requests are answered and
     /// the input has ended.
-    fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<AppendResult>> {
+    fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<RpcResult>> {
         loop {
             if let Err(status) = self.send_requests(cx) {
                 return Poll::Ready(Some(Err(rpc_error(&status))));
@@ -230,7 +229,6 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
             None => None,
         };
         let Poll::Ready(Some(request)) = self.input.poll_next_unpin(cx) else { return false };
-        self.stall_detector.observe(&request);
         self.unread_index = next_index(&request.prev_log_id) + request.entries.len() as u64;
         self.next_permit = permit.filter(|_| measure(&request).1);
         self.next = Some(request);
@@ -249,7 +247,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
         if !self.in_flight.is_empty() {
             return true;
         }
-        // This is a probe or a stalled stream, and no entry follows either without a reply.
+        // This is a probe, and no entry follows it without a reply.
         if request.prev_log_id < request.leader_commit {
             return false;
         }
@@ -283,12 +281,12 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
         Ok(())
     }
 
-    fn handle_reply(&mut self, sent: &SentRequest, reply: Reply) -> AppendResult {
+    fn handle_reply(&mut self, sent: &SentRequest, reply: Reply) -> RpcResult {
         let reply = reply.and_then(|reply| reply.ok_or_else(|| refused_error(self.client)));
         let reply: pb::AppendReply = reply.map_err(|status| rpc_error(&status))?;
         let peers = &self.client.peers;
         let member = self.client.target;
-        if self.stall_detector.is_stuck || peers.snapshot_progress.take_abandoned(member) {
+        if peers.snapshot_progress.take_abandoned(member) {
             return Err(network_error("the entries to send were purged; restarting replication"));
         }
         let result = self.client.read_append_reply(reply, sent.at);
@@ -304,10 +302,10 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> Pipeline<'_, S> {
 
     /// Turns a conflict at an entry that the member has acknowledged into a failure of the stream. openraft
     /// asserts that there is no such conflict, and `group::log_reversion` removes the member.
-    fn hide_log_reversion(&mut self, result: AppendResult) -> AppendResult {
+    fn hide_log_reversion(&mut self, result: RpcResult) -> RpcResult {
         match &result {
             Ok(Ok(matched)) => self.client.acknowledged = self.client.acknowledged.max(*matched),
-            Ok(Err(StreamAppendError::Conflict(at)))
+            Ok(Err(AppendError::Conflict { log_id: at, .. }))
                 if self.client.acknowledged.is_some_and(|acknowledged| at.index <= acknowledged.index) =>
             {
                 self.client.backoff = BACKOFF_MAX;
@@ -331,79 +329,4 @@ fn measure(request: &AppendEntriesRequest<C>) -> (usize, bool) {
         }
     }
     (bytes, has_sst || bytes > LARGE_APPEND_BYTES)
-}
-
-/// Detects a stream that will never carry another entry. This works around an openraft bug that the simulator
-/// found.
-///
-/// openraft streams the entries after some `prev_log_id`, and checks for new replication commands only once
-/// it has reached the end of the log. If those entries are purged meanwhile (the follower got a snapshot
-/// instead), it sends empty requests forever and never reads the command to resume after the snapshot.
-/// Failing the stream makes it read that command.
-#[derive(Default)]
-struct StallDetector {
-    last_prev_log_id: Option<LogId>,
-    count: u32,
-    is_stuck: bool,
-}
-
-impl StallDetector {
-    /// The number of consecutive empty requests at the same position below the commit index that indicates a
-    /// stall. A single one is normal: the leader sends it to find where the follower's log matches its own.
-    const EMPTY_REQUESTS_MAX: u32 = 2;
-
-    fn observe(&mut self, request: &AppendEntriesRequest<C>) {
-        let is_stalled = request.entries.is_empty() && request.prev_log_id < request.leader_commit;
-        self.count = match is_stalled {
-            true if self.last_prev_log_id == request.prev_log_id => self.count + 1,
-            true => 1,
-            false => 0,
-        };
-        self.last_prev_log_id = request.prev_log_id;
-        self.is_stuck |= self.count >= Self::EMPTY_REQUESTS_MAX;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::convert;
-    use crate::raft_types::Entry;
-
-    fn id(index: u64) -> LogId {
-        convert::log_id_from_pb(&pb::LogId { term: 1, index })
-    }
-
-    /// Builds a request with `entries` entries after index `prev`, and commit index `committed`.
-    fn request(prev: u64, entries: u64, committed: u64) -> AppendEntriesRequest<C> {
-        let entry = |index| Entry { log_id: id(index), payload: Payload::Blank };
-        AppendEntriesRequest {
-            vote: convert::vote_from_pb(&pb::Vote { term: 1, committed: true, ..pb::Vote::default() }),
-            prev_log_id: Some(id(prev)),
-            entries: (prev + 1..=prev + entries).map(entry).collect(),
-            leader_commit: Some(id(committed)),
-        }
-    }
-
-    fn is_stuck(requests: &[AppendEntriesRequest<C>]) -> bool {
-        let mut stall_detector = StallDetector::default();
-        requests.iter().for_each(|request| stall_detector.observe(request));
-        stall_detector.is_stuck
-    }
-
-    #[test]
-    fn repeated_empty_requests_behind_commit_are_a_stall() {
-        assert!(is_stuck(&[request(140, 0, 208), request(140, 0, 209)]));
-        assert!(is_stuck(&[request(130, 10, 150), request(140, 0, 208), request(140, 0, 209)]));
-    }
-
-    #[test]
-    fn probe_and_commit_updates_are_not_a_stall() {
-        assert!(!is_stuck(&[request(140, 0, 208)]), "a probe");
-        assert!(
-            !is_stuck(&[request(140, 0, 139), request(140, 0, 140), request(140, 0, 140)]),
-            "the follower has every committed entry"
-        );
-        assert!(!is_stuck(&[request(140, 0, 208), request(140, 3, 208), request(143, 0, 208)]));
-    }
 }

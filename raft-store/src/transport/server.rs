@@ -275,7 +275,10 @@ impl RaftService for RaftServer {
         let request = request.into_inner();
         let vote = convert::vote_from_pb(&recipient.check_vote(request.vote)?);
         let mut rpc = VoteRequest::new(vote, request.last_log_id.as_ref().map(convert::log_id_from_pb));
-        rpc.leadership_transfer = request.leadership_transfer;
+        // The message does not name the leader that hands over. A candidate can win only in a later term than
+        // the recipient's, so it is the recipient's leader or a successor, and either ends that one's lease.
+        let own_vote = recipient.handler.peers.log.bounds().vote;
+        rpc.leadership_transfer_from = own_vote.filter(|_| request.leadership_transfer);
         Ok(Response::new(recipient.handler.vote(rpc, request.pre_vote).await?))
     }
 

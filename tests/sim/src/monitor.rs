@@ -101,7 +101,9 @@ impl Monitor {
             let Some((leader_node, leader)) = observe::find_leader(views, gid) else { continue };
             let Some(state) = group(leader_node, gid).map(|it| it.status().raft_state) else { continue };
             let has_committed = state.applied_term >= leader.term || state.committed > state.applied;
-            let last_term = group(node, gid).and_then(|it| it.last_log_id()).map(|(term, _)| term);
+            // The role in the view is published a moment after the log has changed.
+            let replica = group(node, gid).filter(|it| it.members().learners.contains_key(&it.id().member));
+            let last_term = replica.and_then(|it| it.last_log_id()).map(|(term, _)| term);
             if !has_committed && (learner.incarnation, last_term) == (leader.incarnation, Some(leader.term)) {
                 let message = format!(
                     "the learner of group {gid} on node {node} has an entry of term {}, whose leader has \

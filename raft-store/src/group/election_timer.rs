@@ -1,6 +1,4 @@
-//! Pauses openraft's tick timer unless an election may be due. Heartbeats have their own timer
-//! ([`super::heartbeat`]), so ticks are needed only for elections, and they would wake every replica twenty
-//! times a second.
+//! Decides when openraft's election timer runs. openraft knows neither of hibernation nor of stalls.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,17 +6,25 @@ use std::time::Duration;
 use flotilla_env::Random;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::heartbeat::next_tick;
+use super::status::RaftState;
 use crate::transport::handler::GroupHandler;
+use crate::transport::peer_client::PeerClients;
 
-/// Pauses ticks while this replica is the leader, or has heard from its leader within `election_ms_min`. No
-/// election timeout can expire during that time or soon after it. Runs until the replica stops.
+/// Pauses the timer while this replica is the leader, has stalled, or has heard from its leader within
+/// `election_ms_min`. No election timeout can expire during that time or soon after it. Runs until the replica
+/// stops.
 ///
-/// openraft does not see the heartbeats of a hibernating leader, and would campaign at its first tick. After
-/// such a heartbeat, ticks therefore stay paused for the whole lease and a random election timeout.
-pub(crate) async fn run(handler: Arc<GroupHandler>, random: Arc<dyn Random>) {
+/// openraft does not see the heartbeats of a hibernating leader, and would campaign at once. After such a
+/// heartbeat, the timer therefore stays paused for the whole lease and a random election timeout.
+pub(crate) async fn run(
+    handler: Arc<GroupHandler>,
+    mut role: watch::Receiver<RaftState>,
+    random: Arc<dyn Random>,
+) {
     let raft = &handler.raft;
     let timings = &handler.peers.timings;
     let [election_min, lease, idle_interval] =
@@ -27,12 +33,12 @@ pub(crate) async fn run(handler: Arc<GroupHandler>, random: Arc<dyn Random>) {
     // Deadlines are rounded up to a heartbeat tick, when the node wakes anyway. This delays no election,
     // which starts only after the leader lease plus an election timeout.
     let aligned = |at| next_tick(handler.peers.heartbeat_origin, idle_interval, at);
-    let mut server_metrics = raft.server_metrics();
+    let server_metrics = raft.server_metrics();
     // The latest renewal of a hibernating leader's lease, and the time of the election if it is the last.
     let mut election: Option<(Instant, Instant)> = None;
     loop {
         let (is_leader, has_leader) = {
-            let metrics = server_metrics.borrow_and_update();
+            let metrics = server_metrics.borrow_watched();
             (metrics.state == ServerState::Leader, metrics.vote.committed)
         };
         let now = Instant::now();
@@ -49,11 +55,21 @@ pub(crate) async fn run(handler: Arc<GroupHandler>, random: Arc<dyn Random>) {
         });
         let deadline = handler.leader_contact.last().map(|at| aligned(at + election_min));
         let paused_until = deadline.max(hibernation_deadline).filter(|at| has_leader && *at > now);
-        raft.runtime_config().tick(!is_leader && paused_until.is_none());
+        let should_run = !is_leader && paused_until.is_none() && may_campaign(&handler.peers);
+        // Setting the switch wakes openraft even if it does not change.
+        if raft.runtime_config().is_elect_enabled() != should_run {
+            raft.runtime_config().elect(should_run);
+        }
         tokio::select! {
             biased;
-            changed = server_metrics.changed() => if changed.is_err() { return },
+            changed = role.changed() => if changed.is_err() { return },
             () = sleep_until(paused_until.unwrap_or(now + election_min)), if !is_leader => {}
         }
     }
+}
+
+/// A stalled replica campaigns only if the others have failed to elect a leader. It may have the only complete
+/// log, which it can then pass on.
+fn may_campaign(peers: &PeerClients) -> bool {
+    peers.progress.stall().is_none() || peers.quorum.missing_for() >= Some(3 * peers.timings.quorum_timeout())
 }
