@@ -155,17 +155,12 @@ impl<'a> Transfer<'a> {
     }
 
     /// Asks the follower how much of the snapshot it has.
-    async fn query(&mut self) -> Result<pb::SnapshotReply, StreamingError<C>> {
+    async fn query(&self) -> Result<pb::SnapshotReply, StreamingError<C>> {
         let mut client = self.peer_client.client(ConnectionClass::Bulk)?;
         let frames = stream::iter([pb::SnapshotFrame { frame: Some(Frame::Query(self.begin.clone())) }]);
         let call: BoxFuture<'static, _> = Box::pin(async move { client.install_snapshot(frames).await });
         match tokio::time::timeout(CHUNK_TIMEOUT, call).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
-            // A follower of release 0.1.0 refuses fields that it does not know. An id of 0 is not encoded.
-            Ok(Err(status)) if status.code() == Code::InvalidArgument => {
-                self.begin.transfer_id = 0;
-                Ok(pb::SnapshotReply::default())
-            }
             Ok(Err(status)) => Err(rpc_error(&status).into()),
             Err(_) => Err(self.peer_client.timeout_error(RPCTypes::InstallSnapshot, CHUNK_TIMEOUT).into()),
         }

@@ -128,7 +128,7 @@ async fn only_the_same_transfer_continues_a_partial_copy() {
     };
     let received =
         async |id| call(vec![Frame::Query(begin(id))]).await.expect("a reply").get_ref().received_bytes;
-    // Each step sends one byte and ends the stream. A leader of release 0.1.0 sends the id 0.
+    // Each step sends one byte and ends the stream. The id 0 is that of a sender that never resumes.
     let steps =
         [(7, 0, [1, 0]), (7, 1, [2, 0]), (7, 1, [2, 0]), (8, 2, [0, 0]), (8, 0, [0, 1]), (0, 0, [0, 0])];
     for (id, offset, expected) in steps {
