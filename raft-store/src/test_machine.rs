@@ -29,8 +29,6 @@ pub struct Command {
 pub const PUT: u32 = 0;
 /// Appends to a value.
 pub const APPEND: u32 = 1;
-/// Raises the cluster version by one.
-pub const FINALIZE: u32 = 2;
 /// Returns an engine error from apply, like a corrupt disk.
 pub const FAIL: u32 = 3;
 /// Marks every key under `dead/` as garbage.
@@ -97,7 +95,6 @@ pub enum QueryResponse {
 pub struct TestKv {
     applied: u64,
     gc_epoch: u64,
-    finalizations: u64,
 }
 
 const STATE_KEY: &[u8] = b"\x01state";
@@ -109,8 +106,7 @@ impl TestKv {
     }
 
     fn save(&self, writes: &mut IndexedWriteBatch<'_>) {
-        writes
-            .put(STATE_KEY, [self.applied, self.gc_epoch, self.finalizations].map(u64::to_be_bytes).concat());
+        writes.put(STATE_KEY, [self.applied, self.gc_epoch].map(u64::to_be_bytes).concat());
     }
 }
 
@@ -154,7 +150,7 @@ impl StateMachine for TestKv {
     fn open(_: &(), reader: &dyn Reader) -> Result<Self, EngineError> {
         let Some(state) = reader.get(STATE_KEY)? else { return Ok(Self::default()) };
         let number = |at: usize| u64::from_be_bytes(state[at..at + 8].try_into().expect("eight bytes"));
-        Ok(Self { applied: number(0), gc_epoch: number(8), finalizations: number(16) })
+        Ok(Self { applied: number(0), gc_epoch: number(8) })
     }
 
     fn apply(
@@ -172,7 +168,6 @@ impl StateMachine for TestKv {
                 value = [before, value].concat().into();
                 writes.put(key, value.clone());
             }
-            FINALIZE => self.finalizations += 1,
             MARK_GARBAGE => self.gc_epoch += 1,
             FILL => fill_pairs(&command).into_iter().for_each(|(key, value)| writes.put(key, value)),
             FILL_SIDELOADED => writes.accept_sideloaded(key)?,
@@ -180,10 +175,6 @@ impl StateMachine for TestKv {
         }
         self.save(writes);
         Ok(Response { applied: self.applied, bytes: value.len() as u64 })
-    }
-
-    fn cluster_version(&self) -> u32 {
-        flotilla_types::cluster_version::FIRST + self.finalizations as u32
     }
 
     fn query(&self, reader: &dyn Reader, query: Query) -> Result<QueryResponse, EngineError> {

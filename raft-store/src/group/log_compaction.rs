@@ -6,9 +6,6 @@
 //!
 //! A checkpoint hard-links SSTs, so their space is not freed when a compaction deletes them. The snapshot is
 //! therefore also refreshed whenever the database reports that it has freed space.
-//!
-//! A new cluster version triggers a snapshot too, and the suffix never reaches back before it. Neither a
-//! restarted nor a new replica then applies entries of the earlier version, which the next release cannot do.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +44,7 @@ const PURGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PurgeOutcome {
     Done,
-    /// Some entries were kept for a lagging member or a late snapshot, so the purge must be retried.
+    /// Some entries were kept for a lagging member, so the purge must be retried.
     Deferred,
     /// The replica has stopped.
     Stopped,
@@ -83,9 +80,7 @@ impl LogCompactor {
     ) {
         let phase = stagger_phase(member);
         let mut phases_early = phase;
-        // The replica may have stopped between the snapshot of a new cluster version and its purge.
-        let purged = self.log.bounds().purged.map(|id| id.index);
-        let mut retry_at = (purged < self.replica.finalized_at()).then(Instant::now);
+        let mut retry_at = None;
         loop {
             // Whether the latest snapshot may still hard-link SSTs that the database has deleted.
             let pins_freed_files = *freed.borrow_and_update() > 0;
@@ -135,15 +130,13 @@ impl LogCompactor {
         applied.map_or(0, |index| index + 1) > self.snapshot_next_index()
     }
 
-    /// Returns whether the entry or byte threshold is reached, or the cluster version has changed. Both
-    /// thresholds are lowered by a quarter for each of `phases_early`.
+    /// Returns whether the entry or byte threshold is reached. Both are lowered by a quarter for each of
+    /// `phases_early`.
     fn is_snapshot_due(&self, applied: Option<u64>, phases_early: u32) -> bool {
         let staggered = |limit: u64| limit - limit / u64::from(STAGGER_PHASES) * u64::from(phases_early);
         let applied = applied.map_or(0, |index| index + 1);
-        let snapshot_next = self.snapshot_next_index();
-        let entries = applied.saturating_sub(snapshot_next);
+        let entries = applied.saturating_sub(self.snapshot_next_index());
         entries >= staggered(self.limits.snapshot_entries).max(1)
-            || self.replica.finalized_at().is_some_and(|index| (snapshot_next..applied).contains(&index))
             || (entries > 0 && self.log.appended_bytes() >= staggered(self.limits.snapshot_log_bytes))
             || (entries > 0 && self.log.share.exceeds_log_share(self.limits.snapshot_log_bytes))
             || (entries >= FAILPOINT_SNAPSHOT_ENTRIES && self.peers.faults.fires(failpoint::EARLY_SNAPSHOT))
@@ -178,15 +171,14 @@ impl LogCompactor {
             self.log.purge(applied);
         }
         let keep_entries = self.peers.faults.choose(failpoint::FULL_LOG_PURGE, self.limits.keep_entries, 0);
-        let finalized_at = self.replica.finalized_at();
-        let purge_limit = self.log.purge_limit(keep_entries, self.limits.keep_bytes).max(finalized_at);
-        let upto = self.snapshot_next_index().checked_sub(1).min(purge_limit);
-        let outcome = if upto < finalized_at { PurgeOutcome::Deferred } else { PurgeOutcome::Done };
-        let Some(upto) = upto else { return outcome };
+        let purge_limit = self.log.purge_limit(keep_entries, self.limits.keep_bytes);
+        let Some(upto) = self.snapshot_next_index().checked_sub(1).min(purge_limit) else {
+            return PurgeOutcome::Done;
+        };
         let retain_after = self.keep_after(upto);
         match self.raft.trigger().purge_log(retain_after.unwrap_or(upto)).await {
             Ok(()) if retain_after.is_some() => PurgeOutcome::Deferred,
-            Ok(()) => outcome,
+            Ok(()) => PurgeOutcome::Done,
             Err(_) => PurgeOutcome::Stopped,
         }
     }
@@ -267,7 +259,7 @@ pub(super) mod tests {
 
     use super::PurgeOutcome;
     use crate::state::dir::TEMP_PREFIX;
-    use crate::test_machine::{FILL, FINALIZE, PUT, TestKv, command};
+    use crate::test_machine::{FILL, PUT, TestKv, command};
     use crate::{Group, GroupLimits, GroupOptions, Peer, ReplicaId, Store, StoreOptions};
 
     pub async fn eventually(what: &str, condition: impl Fn() -> bool) {
@@ -353,25 +345,6 @@ pub(super) mod tests {
         };
         tokio::join!(group.snapshot_now(), resume).0.expect("the replica is running");
         assert!(group.status().snapshot >= applied, "{:?}", group.status());
-        group.shutdown().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    #[allow(
-        clippy::await_holding_lock,
-        reason = "only the snapshot build waits for the lock, and it runs on its own thread"
-    )]
-    async fn earlier_cluster_version_is_purged_even_if_the_snapshot_is_late() {
-        let dir = tempfile::tempdir().expect("temporary directory");
-        let group = single_member_group(dir.path(), MemberId(1), GroupLimits::default()).await;
-        let last = group.inner.replica.snapshot.lock();
-        start_paused_build(&group).await;
-        group.propose(command(FINALIZE, "", "")).await.expect("a write");
-        let finalized_at = Some(*group.inner.replica.applied_next.borrow() - 1);
-        assert!(group.log_compactor().purge().await == PurgeOutcome::Deferred);
-        drop(last);
-        let purged = || group.inner.log.bounds().purged.map(|id| id.index);
-        eventually("the earlier version is purged", || purged() == finalized_at).await;
         group.shutdown().await;
     }
 

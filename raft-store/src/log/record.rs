@@ -67,7 +67,7 @@ pub(crate) struct AppliedState {
     /// The group's membership as of that entry.
     #[prost(message, optional, tag = "2")]
     pub membership: Option<pb::StoredMembership>,
-    /// The index of the last entry that has raised the cluster version, if any has.
+    /// Unused. Release 0.2.0 stores the index of the last entry that has raised the cluster version here.
     #[prost(uint64, optional, tag = "3")]
     pub finalized_at: Option<u64>,
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::wire::decode_strict;
-use flotilla_types::{EngineError, IndexedWriteBatch, StateMachine, cluster_version};
+use flotilla_types::{EngineError, IndexedWriteBatch, StateMachine};
 use openraft::storage::EntryResponder;
 use prost::Message;
 use tokio::time::Instant;
@@ -166,7 +166,6 @@ impl<M: StateMachine> Replica<M> {
                 invariants::entries_follow(applied.last, [entry.log_id]).map_err(EngineError::corrupt)?;
             }
             assert!(sst.is_none(), "an entry with an SST must end its apply batch");
-            let version = machine.cluster_version();
             let responses = match entry.payload.clone() {
                 Payload::Blank => Responses::default(),
                 Payload::Membership(members) => {
@@ -193,9 +192,6 @@ impl<M: StateMachine> Replica<M> {
                     responses?
                 }
             };
-            if cluster_version::is_finalization(version, machine.cluster_version()) {
-                applied.finalized_at = Some(entry.log_id.index);
-            }
             applied.last = Some(entry.log_id);
             replies.push(responses);
         }

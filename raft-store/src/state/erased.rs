@@ -37,9 +37,6 @@ pub(crate) trait ErasedReplica: Send + Sync {
     /// Returns the index after the last applied entry.
     fn applied_next(&self) -> u64;
 
-    /// Returns [`AppliedPosition::finalized_at`].
-    fn finalized_at(&self) -> Option<u64>;
-
     /// Returns the size of the largest large command whose apply has begun since the last call, or 0.
     fn take_large_work_bytes(&self) -> usize;
 
@@ -90,10 +87,6 @@ impl<M: StateMachine> ErasedReplica for Replica<M> {
 
     fn applied_next(&self) -> u64 {
         *self.applied_next.borrow()
-    }
-
-    fn finalized_at(&self) -> Option<u64> {
-        self.view.read().applied.finalized_at
     }
 
     fn take_large_work_bytes(&self) -> usize {

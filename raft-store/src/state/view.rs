@@ -40,8 +40,6 @@ const APPLIED_KEY: &[u8] = &[0x00];
 pub(crate) struct AppliedPosition {
     pub last: Option<LogId>,
     pub membership: StoredMembership,
-    /// The index of the last entry that has raised the cluster version. The first config does not count.
-    pub finalized_at: Option<u64>,
 }
 
 impl AppliedPosition {
@@ -55,7 +53,7 @@ impl AppliedPosition {
         let state = AppliedState {
             last: self.last.as_ref().map(convert::log_id_to_pb),
             membership: Some(convert::stored_membership_to_pb(&self.membership)),
-            finalized_at: self.finalized_at,
+            finalized_at: None,
         };
         batch.put(APPLIED_KEY, encode_record(APPLIED_KEY, &state));
     }
@@ -70,7 +68,7 @@ impl AppliedPosition {
         let membership = convert::stored_membership_from_pb(membership)
             .map_err(|error| EngineError::new("decode the applied membership", error))?;
         let last = state.last.as_ref().map(convert::log_id_from_pb);
-        Ok(Self { last, membership, finalized_at: state.finalized_at })
+        Ok(Self { last, membership })
     }
 }
 

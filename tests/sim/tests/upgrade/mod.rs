@@ -84,44 +84,6 @@ fn stopped_node_is_no_obstacle_to_finalize_once_it_is_drained() {
     });
 }
 
-/// A node of the next release stops at a state or an entry of the version before the finalize.
-#[test]
-fn finalized_cluster_has_no_entry_of_the_earlier_version_to_replay() {
-    let plan = SimPlan { upgrade: true, ..scripted::plan(4, 2, vec![(1, vec![1, 2, 3])]) };
-    scripted::with_cluster(plan, async |world, client| {
-        let admin = client.admin();
-        client.put("key", "value").await.expect("a write");
-        for node in 1..=4 {
-            restart_as(&world, node, SUPPORTED).await;
-        }
-        admin.finalize(SUPPORTED.max).await.expect("a finalize");
-        sleep(Duration::from_secs(5)).await;
-
-        // After a power cut, a replica applies all entries since its last flush again.
-        for node in 1..=4 {
-            world.crash(node, Crash::PowerCut);
-        }
-        for node in 1..=4 {
-            restart_as(&world, node, NEXT).await;
-            assert!(world.host(node).is_running(), "node {node}: {:?}", world.host(node).exit_result());
-        }
-        // A new replica applies the whole log, unless its start is purged.
-        for gid in [GroupId::CONTROLLER, GroupId(1)] {
-            admin.change_replicas(gid, 4, 3).await.expect("a new replica");
-        }
-        sleep(Duration::from_secs(30)).await;
-        for node in 1..=4 {
-            assert!(world.host(node).is_running(), "node {node}: {:?}", world.host(node).exit_result());
-        }
-        assert_eq!(replica_versions(&world), [SUPPORTED.max; 3]);
-        let group = world.host(4).with_node(|node| node.replicas().shard_group(GroupId(1))).flatten();
-        assert!(group.is_some(), "node 4 has no replica of group 1");
-        let controller = world.host(4).with_node(|node| node.replicas().controller()).flatten();
-        assert_eq!(controller.expect("a replica").machine().latest_config().cluster_version, SUPPORTED.max);
-        assert!(client.get("key").await.expect("a read").is_some());
-    });
-}
-
 #[test]
 fn new_cluster_starts_at_the_highest_version_that_all_its_nodes_support() {
     for third in [PREVIOUS, SUPPORTED] {
