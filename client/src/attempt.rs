@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{self, AdminResponse, LeaderHint};
-use flotilla_proto::kv_v1::{Code, Hint, Reply};
+use flotilla_proto::kv_v1::{Code, Hint, RefusalCause, Reply};
 
 use crate::endpoint_error::EndpointError;
 
@@ -26,6 +26,8 @@ pub enum AttemptOutcome<T> {
     WrongGroup { hint: Hint, config: u64, reason: String },
     /// The request cannot be served yet. If `try_other_replica` is set, the cached leader is cleared.
     RetryLater { after: Duration, try_other_replica: bool, reason: String },
+    /// Another request holds or has reserved a key, and the group did not apply this attempt.
+    KeyHeld { after: Duration, reason: String },
     /// The group is in a freeze that is meant to be short, and did not apply this attempt.
     Frozen { after: Duration, gid: u64, message: String },
     /// The node replied, but the reply does not say whether the request was applied, for example after a
@@ -60,6 +62,7 @@ impl<T> AttemptOutcome<T> {
             Self::RetryLater { after, try_other_replica, reason } => {
                 AttemptOutcome::RetryLater { after, try_other_replica, reason }
             }
+            Self::KeyHeld { after, reason } => AttemptOutcome::KeyHeld { after, reason },
             Self::Frozen { after, gid, message } => AttemptOutcome::Frozen { after, gid, message },
             Self::Unknown { reason } => AttemptOutcome::Unknown { reason },
             Self::NoQuorum { hint, is_outcome_unknown, reason } => {
@@ -97,6 +100,9 @@ pub fn classify_reply(reply: Reply) -> AttemptOutcome<Reply> {
         // The shard is moving to this group, and the source group may still be serving it.
         Code::NotReady if hint.gid != 0 && hint.gid != reply.gid => {
             AttemptOutcome::WrongGroup { hint, config: reply.config, reason }
+        }
+        Code::Overloaded if reply.cause() == RefusalCause::KeyHeld => {
+            AttemptOutcome::KeyHeld { after: Duration::from_millis(reply.retry_after_ms), reason }
         }
         Code::NotReady | Code::Overloaded => AttemptOutcome::RetryLater {
             after: Duration::from_millis(reply.retry_after_ms),

@@ -160,9 +160,12 @@ impl Client {
     /// Creates a client for a process that follows the topology itself, as a node does. The client contacts
     /// no node until its first call, and knows only what [`Client::set_topology`] tells it. It uses the
     /// timeout, the limits and the cluster id of `options`, and calls through `env`'s network as it is.
+    ///
+    /// A call that runs out of time because another request holds its keys is refused with
+    /// [`Code::KeyReserved`], where an application's gets [`ClientError::Timeout`].
     #[doc(hidden)]
     pub fn embedded(options: &ClientOptions, env: &Environment) -> Self {
-        let context = ClientContext::new(env.child(), Vec::new(), options.cluster).with_unary_scans();
+        let context = ClientContext::new(env.child(), Vec::new(), options.cluster).embedded();
         Self::new(context, options, env, Binding::Endpoints)
     }
 

@@ -27,9 +27,8 @@ pub(crate) struct ClientContext {
     pub connections: Arc<Connections>,
     pub topology: Arc<TopologyCache>,
     pub leader_probes: Arc<LeaderProbes>,
-    /// Whether short scans use the command streams. Those of a gateway do not: all its users share the
-    /// streams, and its scans have their own limit on the size of values.
-    pub streams_scans: bool,
+    /// Whether this is a node's client; see [`Client::embedded`](crate::Client::embedded).
+    pub is_embedded: bool,
     /// The number of cutovers that the client has followed to reach this cluster.
     pub cutovers: usize,
     pub succession: Arc<Succession>,
@@ -47,7 +46,7 @@ impl ClientContext {
             connections,
             topology,
             leader_probes: Arc::default(),
-            streams_scans: true,
+            is_embedded: false,
             cutovers: 0,
             succession: Arc::default(),
             streams: Arc::default(),
@@ -80,9 +79,9 @@ impl ClientContext {
         Ok(context)
     }
 
-    /// Returns a context in which every page of a scan is an RPC of its own.
-    pub fn with_unary_scans(self) -> Self {
-        Self { streams_scans: false, ..self }
+    /// Returns the context for a node's client.
+    pub fn embedded(self) -> Self {
+        Self { is_embedded: true, ..self }
     }
 
     /// Returns a context that shares the connections and the topology, but not the command streams.

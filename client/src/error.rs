@@ -288,7 +288,10 @@ impl ClientError {
             | Self::Conflict { .. }
             | Self::LockHeld { .. } => true,
             Self::Refused { code, .. } => {
-                matches!(code, Code::ReadOnly | Code::DiskFull | Code::IdempotencyKeysFull)
+                matches!(
+                    code,
+                    Code::ReadOnly | Code::DiskFull | Code::IdempotencyKeysFull | Code::KeyReserved
+                )
             }
             _ => false,
         }

@@ -677,7 +677,8 @@ impl ScanPageCall {
         target: &AttemptTarget,
     ) -> Result<ScanResponse, EndpointError> {
         let is_short = (1..=STREAMED_ROWS_MAX).contains(&self.request.limit);
-        if is_short && self.request.fits_command_stream() && context.streams_scans {
+        // All users of a gateway share its streams, and its scans have their own limit on the size of values.
+        if is_short && self.request.fits_command_stream() && !context.is_embedded {
             return self.send_on_stream(context, target).await;
         }
         let mut client = context.connections.kv(&target.address)?;

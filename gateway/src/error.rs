@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use flotilla_client::{ClientError, Code, ErrorKind};
 use flotilla_proto::identity::Rejection;
+use flotilla_proto::kv_v1::RefusalCause;
 pub use flotilla_proto::v1::ErrorReason as Reason;
 use flotilla_proto::{OUTCOME_METADATA, REASON_METADATA, SUCCESSOR_METADATA};
 use tonic::Status;
@@ -25,12 +26,14 @@ pub struct Error {
     pub message: String,
     /// For [`Reason::Fenced`], the comma-separated addresses of the cluster's successor, once it is known.
     pub successor: Option<String>,
+    /// What the gateway's protocols may act on beyond `reason`. Their clients never see it.
+    pub cause: RefusalCause,
 }
 
 impl Error {
     /// Creates an error.
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into(), successor: None }
+        Self { reason, message: message.into(), successor: None, cause: RefusalCause::Unspecified }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
@@ -45,6 +48,12 @@ impl Error {
     /// Returns whether the write may have been applied, or may still be applied, although the call failed.
     pub fn is_outcome_unknown(&self) -> bool {
         self.reason == Reason::OutcomeUnknown
+    }
+
+    /// Returns whether the call had no effect, and ran out of time because another request holds or has
+    /// reserved its keys. Their groups work, so a longer wait may succeed.
+    pub fn is_key_held(&self) -> bool {
+        self.cause == RefusalCause::KeyHeld
     }
 
     /// Returns whether the call had no effect and may succeed later, so that repeating it is both safe and
@@ -96,6 +105,12 @@ impl From<ClientError> for Error {
                      no effect: retry on another node, or check flotilla status"
                 );
                 return Self::new(Reason::Unavailable, message);
+            }
+            ClientError::Refused { code: Code::KeyReserved, .. } => {
+                return Self {
+                    cause: RefusalCause::KeyHeld,
+                    ..Self::new(Reason::Unavailable, error.to_string())
+                };
             }
             ClientError::Refused { code, .. } => match code {
                 Code::Invalid => Reason::InvalidArgument,
@@ -192,6 +207,12 @@ mod tests {
             ClientError::Refused {
                 operation: operation(),
                 code: Code::DiskFull,
+                gid: 1,
+                message: last_error(),
+            },
+            ClientError::Refused {
+                operation: operation(),
+                code: Code::KeyReserved,
                 gid: 1,
                 message: last_error(),
             },

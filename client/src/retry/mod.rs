@@ -127,6 +127,8 @@ pub(crate) struct RetryState<'a> {
     last_error: String,
     /// The latest reason that a working group has given for not serving the call, and its round.
     cause: Option<(u32, String)>,
+    /// The group that has given `cause`, if that is a key which another request holds.
+    held_in_gid: Option<u64>,
     /// The groups at which an attempt has failed.
     tried_gids: Vec<u64>,
     endpoint_errors: BTreeMap<Arc<str>, EndpointError>,
@@ -157,6 +159,7 @@ impl<'a> RetryState<'a> {
             reached_node: false,
             last_error: String::new(),
             cause: None,
+            held_in_gid: None,
             tried_gids: Vec::new(),
             endpoint_errors: BTreeMap::new(),
         }
@@ -238,6 +241,12 @@ impl<'a> RetryState<'a> {
                 self.set_cause(self.last_error.clone());
                 self.end_round(after);
             }
+            AttemptOutcome::KeyHeld { after, reason } => {
+                self.on_response(target, reason, GroupHealth::Working);
+                self.set_cause(self.last_error.clone());
+                self.held_in_gid = Some(target.gid);
+                self.end_round(after);
+            }
             AttemptOutcome::Frozen { after, gid, message } => {
                 self.on_response(target, message.clone(), GroupHealth::Working);
                 if !self.wait_for_thaw(after) {
@@ -302,6 +311,7 @@ impl<'a> RetryState<'a> {
         let answering = self.only_reachable_endpoint().filter(|_| !no_quorum);
         // A cause is out of date if a whole round has passed without it.
         let cause = self.cause.take().filter(|(round, _)| round + 1 >= self.rounds).map(|(_, cause)| cause);
+        let held_in_gid = self.held_in_gid.filter(|_| cause.is_some() && !no_quorum);
         if let Some(cause) = report.or(cause) {
             self.last_error = cause;
         }
@@ -316,6 +326,14 @@ impl<'a> RetryState<'a> {
         }
         if self.is_permanent_failure() {
             return self.into_permanent_error();
+        }
+        if let Some(gid) = held_in_gid.filter(|_| self.context.is_embedded) {
+            return ClientError::Refused {
+                operation,
+                code: Code::KeyReserved,
+                gid,
+                message: self.last_error,
+            };
         }
         match no_quorum || (self.got_response && answering.is_none()) {
             true => ClientError::Timeout { operation, after, last_error: self.last_error, no_quorum },

@@ -115,6 +115,7 @@ impl RetryState<'_> {
     /// Records why a working group cannot serve the call, for the error if the call times out.
     pub(super) fn set_cause(&mut self, cause: String) {
         self.cause = Some((self.rounds, cause));
+        self.held_in_gid = None;
     }
 
     fn record_attempt(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_client::{ClientError, Code};
-use flotilla_proto::kv_v1::Reply;
+use flotilla_proto::kv_v1::{RefusalCause, Reply};
 
 use crate::fake::{Behavior, FakeCluster, connect, hinted, refuse};
 
@@ -35,4 +35,14 @@ async fn missing_quorum_does_not_hide_an_unknown_outcome() {
         assert_eq!(error.is_indeterminate(), is_indeterminate, "{error}");
         assert_eq!(matches!(error, ClientError::Refused { .. }), !is_indeterminate, "{error}");
     }
+}
+
+#[tokio::test]
+async fn held_key_is_a_timeout_for_an_application() {
+    let (_cluster, node) = FakeCluster::single().await;
+    let cause = RefusalCause::KeyHeld.into();
+    let reply = Reply { cause, message: "the key is held".to_owned(), ..refuse(Code::Overloaded, 1) };
+    node.on_command(move |_, _| Behavior::Reply(reply.clone()));
+    let error = connect(&[&node]).await.with_timeout(TIMEOUT).get("k").await.unwrap_err();
+    assert!(matches!(error, ClientError::Timeout { .. }) && error.to_string().contains("is held"), "{error}");
 }

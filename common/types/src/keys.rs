@@ -27,8 +27,6 @@ pub const RESERVED_START: &[u8] = b"\xff\xff\xff\xff\xff\xff\xff\xff\x00";
 /// The error message for a request that names a reserved key.
 pub const RESERVED_MESSAGE: &str =
     "keys of more than 8 bytes that start with eight 0xFF bytes are reserved: choose another key";
-/// The error message for a write that has waited in vain for another request's reservation of its key.
-pub const KEY_HELD_MESSAGE: &str = "a Redis script or command has reserved a key of the request: retry, and look for slow scripts if it lasts";
 /// The size of a generation.
 pub const GENERATION_BYTES: usize = 16;
 

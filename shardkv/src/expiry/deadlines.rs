@@ -14,7 +14,7 @@ use flotilla_types::mutants::{self, Mutant};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::api::txn::Evaluation;
-use crate::api::{Code, Reply, Txn};
+use crate::api::{Code, RefusalCause, Reply, Txn};
 use crate::state::{ShardState, VersionBound};
 use crate::txn::retry_later;
 use crate::values::DataRow;
@@ -53,14 +53,15 @@ impl Deadlines {
         (is_torn && depends_on_all_keys && !mutants::is_injected(Mutant::TxnIgnoresDeadlines)).then(|| {
             let message = "keys of the transaction expired while it ran, and nothing was written: retry, and \
                            check the nodes' clocks if it lasts";
-            Reply { expires_at_ms: next_ms, ..retry_later(Code::Overloaded, message.to_owned()) }
+            let cause = RefusalCause::ExpiryConflict.into();
+            Reply { cause, expires_at_ms: next_ms, ..retry_later(Code::Overloaded, message.to_owned()) }
         })
     }
 }
 
 /// Returns whether `reply` refuses a transaction because it has not seen its keys at one time.
 pub fn is_expiry_conflict(reply: &Reply) -> bool {
-    reply.expires_at_ms != 0 && reply.code() == Code::Overloaded
+    reply.cause() == RefusalCause::ExpiryConflict
 }
 
 impl ShardState {

@@ -24,7 +24,7 @@ use flotilla_gateway::{Call, Error, Gateway, Memory, Reason, TIMEOUT_DEFAULT};
 use flotilla_proto::kv_v1::Txn;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_server::quota::SCRIPT_THREADS;
-use flotilla_types::keys::{KEY_HELD_MESSAGE, split_database};
+use flotilla_types::keys::split_database;
 use flotilla_types::limits::{TXN_OPS_MAX, TxnLimits};
 use flotilla_types::shares::ResourceKind;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
@@ -148,9 +148,8 @@ impl Executor {
     /// behind a large request. One on another node shows only by its reservations.
     fn may_have_waited_for_large_request(&self, error: &Error) -> bool {
         let mut seen_at = self.0.large_request_at.lock();
-        // The leader refuses with a plain `Overloaded`, so only its message shows the cause. The windows that
-        // queue behind this batch run out of time too, with another error.
-        if error.message.contains(KEY_HELD_MESSAGE) {
+        // The windows that queue behind this batch run out of time too, with another error.
+        if error.is_key_held() {
             *seen_at = Some(Instant::now());
         }
         matches!(error.reason, Reason::Unavailable | Reason::Overloaded)

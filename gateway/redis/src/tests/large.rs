@@ -7,9 +7,9 @@ use bytes::Bytes;
 use flotilla_client::{Code, Reply};
 use flotilla_env::memory::{LIMIT_BYTES_DEFAULT, LIMIT_BYTES_MIN};
 use flotilla_gateway::TIMEOUT_DEFAULT;
+use flotilla_proto::kv_v1::RefusalCause;
 use flotilla_server::quota::NodeQuota;
 use flotilla_types::cluster_version::SECOND;
-use flotilla_types::keys::KEY_HELD_MESSAGE;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -149,9 +149,10 @@ fn slow_large_request_renews_its_leases_and_the_next_writer_outlasts_it() {
     assert!(client.runtime.block_on(renewals).expect("no panic") > 2);
 }
 
-/// Makes the store refuse all requests with `message`, for longer than a request waits.
-fn overload_for_a_while(client: &Client, message: &'static str) {
-    client.store.0.lock().refusal = Some(Reply::refused(Code::Overloaded, message));
+/// Makes the store refuse all requests with `cause`, for longer than a request waits.
+fn overload_for_a_while(client: &Client, cause: RefusalCause) {
+    client.store.0.lock().refusal =
+        Some(Reply { cause: cause.into(), ..Reply::refused(Code::Overloaded, "busy") });
     let store = client.store.clone();
     client.runtime.spawn(async move {
         sleep(3 * TIMEOUT_DEFAULT).await;
@@ -161,9 +162,9 @@ fn overload_for_a_while(client: &Client, message: &'static str) {
 
 #[test]
 fn write_outlasts_the_reservation_of_another_node_but_no_other_overload() {
-    for (message, outlasts) in [(KEY_HELD_MESSAGE, true), ("busy", false)] {
+    for (cause, outlasts) in [(RefusalCause::KeyHeld, true), (RefusalCause::Unspecified, false)] {
         let client = client();
-        overload_for_a_while(&client, message);
+        overload_for_a_while(&client, cause);
         let executor = client.executor();
         let outcome = client.runtime.block_on(execute(&executor, batch(&["set k v"])));
         assert_eq!(outcome == BatchOutcome::Done(vec![Value::OK]), outlasts, "{outcome:?}");
@@ -175,7 +176,7 @@ fn blocking_pop_outlasts_a_reservation_unless_its_client_has_left() {
     for has_left in [false, true] {
         let client = client();
         client.run("rpush k v");
-        overload_for_a_while(&client, KEY_HELD_MESSAGE);
+        overload_for_a_while(&client, RefusalCause::KeyHeld);
         let executor = client.executor();
         let outcomes = client.runtime.block_on(async {
             let wait = Wait { started: Instant::now(), interrupted: CancellationToken::new() };

@@ -25,7 +25,7 @@ use flotilla_env::memory::{MemoryBudget, Share};
 use flotilla_env::progress;
 use flotilla_env::resource::{Permit, Resource};
 use flotilla_proto::kv_v1::txn::{AttemptId, IntentId, LockConflict, Prepare};
-use flotilla_proto::kv_v1::{Code, Delete, Reply, Txn, op};
+use flotilla_proto::kv_v1::{Code, Delete, RefusalCause, Reply, Txn, op};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::ShardId;
@@ -370,6 +370,11 @@ fn key_locked(conflict: Option<LockConflict>) -> Reply {
 /// Turns `KeyLocked` and `KeyReserved`, which no client may see, into `Overloaded`.
 pub(super) fn hide_key_locked(mut reply: Reply) -> Reply {
     if matches!(reply.code(), Code::KeyLocked | Code::KeyReserved) {
+        // Any other lock may belong to a transaction whose primary is unavailable.
+        let is_held = if reply.code() == Code::KeyLocked { reply.slow_transfer } else { !reply.write_hold };
+        if is_held {
+            reply.set_cause(RefusalCause::KeyHeld);
+        }
         reply.code = Code::Overloaded.into();
         reply.retry_after_ms = RETRY_AFTER_MS;
     }
@@ -415,6 +420,20 @@ mod tests {
         }
         assert_eq!(rounds, [vec![1, 2, 8], vec![3, 4], vec![5], vec![6], vec![7]]);
         assert_eq!((queue.tickets(), queue.0.claims.lock().by_key.len()), (0, 0));
+    }
+
+    #[test]
+    fn only_a_wait_for_a_working_request_is_reported_as_a_held_key() {
+        let reserved = Reply::refused(Code::KeyReserved, "");
+        for (refusal, cause) in [
+            (reserved.clone(), RefusalCause::KeyHeld),
+            (Reply { write_hold: true, ..reserved }, RefusalCause::Unspecified),
+            (Reply { slow_transfer: true, ..key_locked(None) }, RefusalCause::KeyHeld),
+            (key_locked(None), RefusalCause::Unspecified),
+        ] {
+            let hidden = hide_key_locked(refusal);
+            assert_eq!((hidden.code(), hidden.cause()), (Code::Overloaded, cause), "{hidden:?}");
+        }
     }
 
     #[tokio::test]

@@ -32,7 +32,7 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Contender, Holder, Op, Reply, ReserveRequest, ReserveResponse, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
-use flotilla_types::keys::{KEY_HELD_MESSAGE, has_prefix};
+use flotilla_types::keys::has_prefix;
 use flotilla_types::limits::OTHER_USER_WAIT_MAX;
 use flotilla_types::shares::Account;
 use flotilla_types::{GroupId, shard_of_key};
@@ -527,7 +527,9 @@ pub(super) fn written_keys(op: &Op) -> impl Iterator<Item = &Bytes> {
 }
 
 fn key_reserved() -> Reply {
-    Reply::refused(Code::KeyReserved, KEY_HELD_MESSAGE)
+    let message = "a Redis script or command has reserved a key of the request: retry, and look for slow \
+                   scripts if it lasts";
+    Reply::refused(Code::KeyReserved, message)
 }
 
 #[cfg(test)]

@@ -122,6 +122,8 @@ impl Replayed for ShardKv {
     fn clear_messages(response: &mut Self::Response) {
         fn clear(reply: &mut kv::Reply) {
             reply.message.clear();
+            // Like the message, it only explains a refusal, which is not stored.
+            reply.cause = 0;
             reply.results.iter_mut().for_each(clear);
         }
         response.reply.iter_mut().for_each(clear);
