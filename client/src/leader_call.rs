@@ -1,4 +1,4 @@
-//! [`LeaderCall`]: an administrative request in the retry loop.
+//! [`LeaderCall`]: any unary request in the retry loop.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::context::ClientContext;
 use crate::controller;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
-use crate::failover::rpc_to_leader;
+use crate::failover::long_poll_to_leader;
 use crate::retry::{ATTEMPT_TIMEOUT, AttemptTarget, CallOptions};
 use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
 use crate::rpc::{RpcClient, RpcFuture};
@@ -42,6 +42,8 @@ pub struct LeaderCall<R> {
     /// The extra time that an attempt gets for work that is slow on a healthy leader. If it is not zero, the
     /// attempt also ends when another replica has become the leader.
     pub work_time: Duration,
+    /// For a long poll, how long the leader may wait before it answers. `attempt_timeout` must include it.
+    pub poll_time: Duration,
 }
 
 impl<R: Redirect> LeaderCall<R> {
@@ -68,6 +70,7 @@ impl<R: Redirect> LeaderCall<R> {
             is_write: true,
             attempt_timeout: ATTEMPT_TIMEOUT,
             work_time: Duration::ZERO,
+            poll_time: Duration::ZERO,
         }
     }
 
@@ -87,11 +90,15 @@ impl<R: Redirect> LeaderCall<R> {
 
     async fn send_once(&self, context: &ClientContext, target: &AttemptTarget) -> Result<R, EndpointError> {
         let node = context.connections.rpc_client(&target.address, target.remaining())?;
-        let call = (self.send)(node, target).map_ok(Response::new);
-        if self.work_time.is_zero() {
+        // Only the known leader is asked to wait, so that the silence of any other replica is noticed early.
+        let is_leader = context.topology.leader(target.gid).as_ref() == Some(&target.address);
+        let poll_time =
+            if is_leader { self.poll_time.min(target.remaining() * 3 / 4) } else { Duration::ZERO };
+        let call = (self.send)(node, &AttemptTarget { poll_time, ..target.clone() }).map_ok(Response::new);
+        if self.work_time.is_zero() && self.poll_time.is_zero() {
             rpc(target, call).await
         } else {
-            Box::pin(rpc_to_leader(context, target, call)).await
+            Box::pin(long_poll_to_leader(context, target, poll_time, call)).await
         }
     }
 }

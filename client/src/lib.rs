@@ -154,12 +154,11 @@ mod leader_call;
 mod lock;
 mod lock_waiter;
 mod options;
-mod poll_key;
 mod prefix;
 mod relay;
-mod reserve;
 mod retry;
 mod retry_loop;
+mod routes;
 #[doc(hidden)]
 pub mod rpc;
 mod scan;
@@ -199,8 +198,6 @@ pub use prefix::PrefixDeletion;
 #[doc(hidden)]
 pub use relay::Paths;
 pub use relay::Relay;
-#[doc(hidden)]
-pub use reserve::Reserver;
 pub use scan::{Scan, ScanOptions, ScanRange, ScannedKey};
 pub use status::{ClusterStatus, Digest, NodeStatus, ReplicaDigest};
 pub use topology::TopologyView;

@@ -117,7 +117,7 @@ fn rpc_result<T>(
 impl AttemptTarget {
     /// Returns the target of a single RPC with a fixed deadline.
     pub(crate) fn new(gid: u64, address: Arc<str>, deadline: Instant) -> Self {
-        Self { gid, address, deadline, limit: deadline, maybe_duplicate: false }
+        Self { gid, address, deadline, limit: deadline, maybe_duplicate: false, poll_time: Duration::ZERO }
     }
 
     /// Returns the deadline of a request that is sent at `start`.
@@ -132,7 +132,7 @@ impl AttemptTarget {
 
     /// Returns the server-side timeout for a request sent at `now`. It is 90% of the remaining time, so that
     /// the server's own reply, which may say that nothing was applied, arrives before the client times out.
-    pub(crate) fn server_timeout_ms(&self, now: Instant) -> u32 {
+    pub fn server_timeout_ms(&self, now: Instant) -> u32 {
         let remaining = self.deadline.saturating_duration_since(now);
         u32::try_from((remaining * 9 / 10).as_millis()).unwrap_or(u32::MAX).max(1)
     }

@@ -5,11 +5,12 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use flotilla_client::{Admin, Client, ClientError, ClientOptions, Reserver, TopologyView};
+use flotilla_client::{Admin, Client, ClientError, ClientOptions, TopologyView};
 use flotilla_env::memory::Share;
 use flotilla_env::net::ConnectionClass;
 use flotilla_env::{Environment, Spawner};
 use flotilla_proto::ctrl_v1::Fence;
+use flotilla_reserver::{ClientLeaders, Reserver};
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::RequestMetrics;
 use flotilla_server::quota::NodeQuota;
@@ -77,12 +78,6 @@ struct Inner {
     /// Cancelled at the same time.
     draining: CancellationToken,
     metrics: GatewayMetrics,
-}
-
-impl Inner {
-    fn reserver(&self, account: Account) -> Reserver {
-        Reserver::new(self.holders.clone().with_account(account), self.holders_latest_ms.clone())
-    }
 }
 
 /// The requests of a gateway's gRPC and HTTP users. Cheap to clone.
@@ -281,19 +276,13 @@ impl Gateway {
 
     /// Returns a new holder of reservations for the user of `call`.
     pub(crate) fn reserver(&self, call: &Call) -> Reserver {
-        self.0.reserver(call.caller.account())
+        let leaders = Box::new(ClientLeaders::new(self.0.holders.clone()));
+        Reserver::new(leaders, &self.0.env, call.caller.account(), self.0.holders_latest_ms.clone())
     }
 
     /// Returns the id of the cluster.
     pub fn cluster(&self) -> ClusterId {
         self.0.small.cluster()
-    }
-
-    /// Returns a function that creates a holder of reservations for a user, unless the gateway is gone. It
-    /// does not keep the gateway alive.
-    pub fn reservers(&self) -> Arc<dyn Fn(Account) -> Option<Reserver> + Send + Sync> {
-        let gateway = Arc::downgrade(&self.0);
-        Arc::new(move |account| gateway.upgrade().map(|gateway| gateway.reserver(account)))
     }
 
     /// Returns the client for a user's watches and polls of locks, which has the default time limit.

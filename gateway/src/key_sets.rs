@@ -14,11 +14,12 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::{Code, Op, Reserver};
+use flotilla_client::{Code, Op};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{Compare, Delete, KeyCount, KeySet, KeySetVersion, ReserveRequest, Txn};
 use flotilla_proto::v1;
+use flotilla_reserver::Reserver;
 use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::{DATABASES, database_bit, database_key, database_prefix, split_database};

@@ -40,6 +40,7 @@ mod load;
 mod lock;
 mod network;
 mod operations;
+mod poll_key;
 mod prefix;
 mod recipients;
 pub mod relay;

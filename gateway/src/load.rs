@@ -2,14 +2,12 @@
 //!
 //! Nothing here checks permissions or counts values against a quota. The caller must do both.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use flotilla_client::{Client, Op, Reply, Reserver};
+use flotilla_client::{Client, Op, Reply};
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Get, Holder, PollKeyRequest, PollKeyResponse, ReserveRequest, Txn};
+use flotilla_proto::kv_v1::{Get, Holder, ReserveRequest, Txn};
+use flotilla_reserver::Reserver;
 use flotilla_types::limits::TXN_KEYS_MAX;
-use flotilla_types::shares::Account;
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::time::Instant;
 
@@ -96,17 +94,6 @@ impl Gateway {
             started,
             pauses_clock: false,
         }
-    }
-
-    /// Polls the leader of a key for the user with `account`, for at most `wait`. Returns `None` if no leader
-    /// answers.
-    pub async fn poll_key(
-        &self,
-        account: Account,
-        request: PollKeyRequest,
-        wait: Duration,
-    ) -> Option<PollKeyResponse> {
-        self.watch_client(account).poll_key(request, wait).await
     }
 
     /// Reads `keys`, each of which comes with a tag, with one request to each group. Each item of the stream

@@ -103,9 +103,15 @@ impl Redirect for restore_v1::RestoreProgress {
     }
 }
 
-/// The request is for a shard group, which redirects with a refusal.
-impl Redirect for kv_v1::ResetClockResponse {
-    fn redirect(&self) -> Option<LeaderHint> {
-        None
-    }
+// These requests are for a shard group, which redirects with a refusal.
+macro_rules! no_redirect {
+    ($($message:ident),*) => {$(
+        impl Redirect for kv_v1::$message {
+            fn redirect(&self) -> Option<LeaderHint> {
+                None
+            }
+        }
+    )*};
 }
+
+no_redirect!(PollKeyResponse, ReserveResponse, ResetClockResponse);

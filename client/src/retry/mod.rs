@@ -78,6 +78,8 @@ pub struct AttemptTarget {
     /// Whether an earlier attempt of this call got no definite reply. That attempt may still arrive, even
     /// after this one.
     pub maybe_duplicate: bool,
+    /// For a [long poll](crate::rpc::LeaderCall::poll_time), how long this node may be asked to wait.
+    pub poll_time: Duration,
 }
 
 /// What an unsuccessful attempt has shown about its group.
@@ -181,6 +183,7 @@ impl<'a> RetryState<'a> {
                     deadline: self.attempt_deadline(now),
                     limit: self.options.limit,
                     maybe_duplicate: self.outcome_unknown,
+                    poll_time: Duration::ZERO,
                 });
             }
             if self.is_permanent_failure() {

@@ -71,7 +71,7 @@ impl Servers {
 
     /// Returns a new handler for clients' commands.
     pub fn commands(&self) -> CommandHandler {
-        CommandHandler::new(self.context.clone(), self.gateway.reservers())
+        CommandHandler::new(self.context.clone())
     }
 
     /// Returns the routes of all gRPC services, with the message size limits and the identity checks applied.

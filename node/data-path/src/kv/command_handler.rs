@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::Reserver;
 use flotilla_env::memory::Share;
 use flotilla_proto::kv_v1::command::Write;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
@@ -33,16 +32,12 @@ pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// How many tenths of its timeout a request may spend on waiting for locks and on retries.
 pub(super) const WAIT_TENTHS: u32 = 9;
 
-/// Creates a holder of reservations for a user. Returns `None` once the node's gateway is gone.
-pub type Reservers = Arc<dyn Fn(Account) -> Option<Reserver> + Send + Sync>;
-
 /// Executes clients' commands on this node's replicas, and coordinates their transactions. Cheap to clone.
 #[derive(Clone)]
 pub struct CommandHandler {
     pub(crate) context: Arc<NodeContext>,
     parked: ParkedRequests,
     pub(super) hooks: TestHooks,
-    pub(super) reservers: Reservers,
     /// The quota of the connection that this clone serves; see [`CommandHandler::for_request`].
     pub(super) quota: ClientQuota,
     /// The size of the largest value that this clone's client wants from a get or a scan.
@@ -114,12 +109,11 @@ impl RoutedCommand {
 }
 
 impl CommandHandler {
-    /// Creates a handler that reserves the keys of transactions through `reservers`.
-    pub fn new(context: Arc<NodeContext>, reservers: Reservers) -> Self {
+    /// Creates a handler that denies every key; see [`Self::for_request`].
+    pub fn new(context: Arc<NodeContext>) -> Self {
         Self {
             parked: ParkedRequests::default(),
             hooks: TestHooks { node: context.identity.node, faults: context.env.failpoints.clone() },
-            reservers,
             quota: ClientQuota::standalone(),
             value_bytes_max: usize::MAX,
             caller: Caller::without_rights(),

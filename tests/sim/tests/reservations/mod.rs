@@ -4,13 +4,15 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::{Client, ClientOptions, Ops, Reserver, ShardId, TopologyView};
+use flotilla_client::{Client, ClientOptions, Ops, ShardId, TopologyView};
 use flotilla_env::failpoints::failpoint;
 use flotilla_proto::kv_v1::ReserveRequest;
+use flotilla_reserver::{ClientLeaders, Reserver};
 use flotilla_sim::equal_deadlines;
 use flotilla_sim::liveness::key_in_shard;
 use flotilla_sim::net::{HostId, address};
 use flotilla_sim::world::{CLUSTER, World};
+use flotilla_types::shares::{Account, UNMETERED};
 use futures::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -100,11 +102,16 @@ fn peer_client(world: &World, client: &Client) -> Client {
     peer
 }
 
+fn new_reserver(node: &Client, account: Account) -> Reserver {
+    let leaders = Box::new(ClientLeaders::new(node.clone()));
+    Reserver::new(leaders, node.admin().environment(), account, Arc::default())
+}
+
 #[test]
 fn slow_readers_succeed_and_leave_another_user_most_of_its_writes() {
     const READ_TIME: Duration = Duration::from_millis(300);
     simulate(async |world, client| {
-        let node = peer_client(&world, &client).with_account(7);
+        let node = peer_client(&world, &client);
         let write_until = async |end: Instant| {
             let mut writes = 0;
             while Instant::now() < end {
@@ -118,7 +125,7 @@ fn slow_readers_succeed_and_leave_another_user_most_of_its_writes() {
         let read_until = async |end: Instant| {
             while Instant::now() < end {
                 let deadline = Instant::now() + Duration::from_secs(10);
-                let mut reserver = Reserver::new(node.clone(), Arc::default());
+                let mut reserver = new_reserver(&node, 7);
                 for attempt in 1..=5 {
                     assert!(attempt < 5, "the reader starves");
                     let terms = ReserveRequest { lease_ms: 1000, ..ReserveRequest::default() };
@@ -147,7 +154,7 @@ fn held_key_delays_only_its_own_readers() {
             client.put_with_ttl(key, "", TTL).await.expect("a put");
         }
         let node = peer_client(&world, &client);
-        let reserver = Reserver::new(node.clone(), Arc::default());
+        let reserver = new_reserver(&node, UNMETERED);
         let terms = ReserveRequest { lease_ms: 6000, pauses_clock: true, ..ReserveRequest::default() };
         reserver.reserve(vec!["{t}held".into()], terms, Instant::now() + TTL).await;
         sleep(2 * TTL).await;

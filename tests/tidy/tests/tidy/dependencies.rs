@@ -27,11 +27,15 @@ const PRODUCT: &[(&str, &str)] = &[
     ("raft-store", "types env proto"),
     ("client", "types env proto"),
     ("admin", "types env proto client"),
+    ("reserver", "types env proto client"),
     ("server", "types env proto"),
-    ("gateway", "types env proto server client"),
+    ("gateway", "types env proto server client reserver"),
     ("redis", "types env proto server client gateway"),
     ("dashboard", "types env proto server client admin gateway redis"),
-    ("node-data", "types env proto server client raft-store shardkv shardctrler cloud-migration dump"),
+    (
+        "node-data",
+        "types env proto server client reserver raft-store shardkv shardctrler cloud-migration dump",
+    ),
     (
         "node-backup",
         "types env proto server client raft-store shardkv shardctrler cloud-migration dump objstore node-data",

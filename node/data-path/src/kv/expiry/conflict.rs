@@ -29,10 +29,7 @@ impl CommandHandler {
             Some(Kind::Txn(txn)) if is_expiry_conflict(&reply) => txn.keys().cloned().collect(),
             _ => return reply,
         };
-        let Some(mut reserver) = (self.reservers)(routed.account) else { return reply };
-        if let Some(holder) = routed.holder {
-            reserver = reserver.ahead_of(holder);
-        }
+        let reserver = self.reserver(routed);
         let mut held = RoutedCommand { holder: Some(reserver.holder()), ..routed.clone() };
         let written: BTreeSet<Bytes> = written_keys(&routed.op).cloned().collect();
         let (written, read): (Vec<Bytes>, Vec<Bytes>) =

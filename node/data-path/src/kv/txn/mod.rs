@@ -14,6 +14,7 @@
 
 mod coordinator;
 mod finish;
+mod holder;
 mod latency;
 mod outbox;
 mod participant;
@@ -62,6 +63,8 @@ struct Shared {
     env: Environment,
     locks: LockQueue,
     reservations: Reservations,
+    /// The logical clock of the coordinators' holders.
+    holders_latest_ms: Arc<AtomicU64>,
     coordinators: Resource,
     /// The attempts that a coordinator on this node is driving.
     running: Arc<Mutex<BTreeSet<AttemptId>>>,
@@ -119,6 +122,7 @@ impl Transactions {
         Self(Arc::new(Shared {
             locks: LockQueue::new(&env.memory, env.failpoints.clone()),
             reservations: Reservations::new(env.spawner.clone()),
+            holders_latest_ms: Arc::default(),
             coordinators: env.memory.pool(Share::Transactions).clone(),
             running: Arc::default(),
             ended: Mutex::default(),

@@ -370,7 +370,7 @@ impl CommandHandler {
     }
 
     // A local replica hears of a new leader first.
-    fn known_leader(&self, gid: GroupId, failed: Option<NodeId>) -> Option<NodeId> {
+    pub(super) fn known_leader(&self, gid: GroupId, failed: Option<NodeId>) -> Option<NodeId> {
         let is_untried = |node: &NodeId| Some(*node) != failed;
         let local = self
             .context
@@ -386,7 +386,7 @@ impl CommandHandler {
 
     // Asks all replicas at once, because a step that is sent to a silent one loses all its time. If none says
     // that it leads, any of them may name the leader.
-    async fn search_leader(&self, gid: GroupId, deadline: Instant) -> Option<NodeId> {
+    pub(super) async fn search_leader(&self, gid: GroupId, deadline: Instant) -> Option<NodeId> {
         let registry = self.context.topology.current().registry;
         let record = registry.group(gid.get()).filter(|_| gid != GroupId::UNASSIGNED)?;
         let mut nodes: Vec<NodeId> = record.replicas.iter().map(|replica| NodeId(replica.node)).collect();
