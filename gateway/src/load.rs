@@ -58,6 +58,11 @@ impl KeyReservation {
         self.started += started.elapsed();
     }
 
+    /// Renews its leases until it is dropped. See [`Reserver::keep_alive`].
+    pub fn keep_alive(&mut self) {
+        self.reserver.keep_alive();
+    }
+
     /// Keeps the keys that are acquired from now on from expiring. That can delay their readers too.
     pub fn pause_clocks(&mut self) {
         self.pauses_clock = true;

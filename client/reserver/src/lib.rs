@@ -22,6 +22,7 @@ use flotilla_types::{Bytes, ShardId, shard_of_key};
 use futures::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 pub use self::client_leaders::ClientLeaders;
 
@@ -33,6 +34,10 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const ALIGNMENTS_MAX: usize = 2;
 /// How long an alignment may wait for a clock before the keys that are about to expire are released.
 const RENEWAL_DELAY_MAX: Duration = Duration::from_millis(250);
+/// The lease of a holder that is [kept alive](Reserver::keep_alive), which is the longest that a leader
+/// grants, and how often it is renewed.
+const LONG_LEASE: Duration = Duration::from_secs(6);
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delivers the requests of one holder.
 pub trait Leaders: Send + Sync {
@@ -61,6 +66,8 @@ pub struct Reserver {
     holder: Holder,
     /// Since when it has reserved keys that its user may not write.
     uses_quota_since: Mutex<Option<Instant>>,
+    /// Stops the task that renews its leases, if it has one.
+    renewals: Option<CancellationToken>,
 }
 
 struct Shared {
@@ -70,6 +77,9 @@ struct Shared {
     latest_ms: Arc<AtomicU64>,
     /// The times at which groups have held keys since the holds were last aligned.
     held_at_ms: Mutex<BTreeSet<u64>>,
+    /// One key of each granted request, and its `may_write`, by shard. A node renews all leases of a holder
+    /// together with any one of them.
+    granted: Mutex<BTreeMap<ShardId, (Bytes, bool)>>,
 }
 
 impl Reserver {
@@ -89,8 +99,9 @@ impl Reserver {
             account,
             latest_ms,
             held_at_ms: Mutex::default(),
+            granted: Mutex::default(),
         };
-        Self { shared: Arc::new(shared), holder, uses_quota_since: Mutex::default() }
+        Self { shared: Arc::new(shared), holder, uses_quota_since: Mutex::default(), renewals: None }
     }
 
     /// Gives a new holder the place just before `other`, for which it works and so must not wait.
@@ -105,6 +116,15 @@ impl Reserver {
         self.holder
     }
 
+    /// Gives all further reservations the longest lease, and renews it until the holder is dropped. This is
+    /// for work that takes seconds. A renewal leaves the time of held keys as it is.
+    pub fn keep_alive(&mut self) {
+        if self.renewals.is_none() {
+            let dropped = self.renewals.insert(CancellationToken::new()).clone();
+            self.shared.spawner.spawn(Arc::clone(&self.shared).renew_until(dropped, self.contender()));
+        }
+    }
+
     /// Reserves the keys of work that began at `started`: those that its user may write, and the `others`.
     /// With `pauses_clock`, it also holds their expiry, all at one time.
     pub async fn acquire(
@@ -116,8 +136,8 @@ impl Reserver {
         deadline: Instant,
     ) {
         let reserve_all = |advance_to_ms: u64, skew: Duration, pauses_clock: bool| {
-            // This is enough to wait for the slowest clock and to repeat all earlier attempts, so no task
-            // needs to renew the lease.
+            // This is enough to wait for the slowest clock and to repeat all earlier attempts, so short
+            // work needs no task that renews its lease.
             let lease_ms = to_ms(2 * (started.elapsed() + skew));
             let terms = ReserveRequest { lease_ms, pauses_clock, advance_to_ms, ..ReserveRequest::default() };
             join(
@@ -138,7 +158,8 @@ impl Reserver {
             if key_count > 1 {
                 let skew = Duration::from_millis(latest_ms - earliest_ms);
                 let mut alignment = Box::pin(reserve_all(latest_ms, skew, true));
-                if skew <= RENEWAL_DELAY_MAX {
+                // The holds of large work are far apart without any skew, and its writers wait long anyway.
+                if skew <= RENEWAL_DELAY_MAX || self.renewals.is_some() {
                     alignment.await;
                 } else if timeout(RENEWAL_DELAY_MAX, &mut alignment).await.is_err() {
                     let release_expiring_keys = reserve_all(latest_ms, skew, false);
@@ -154,7 +175,8 @@ impl Reserver {
         if !terms.may_write && !keys.is_empty() {
             self.uses_quota_since.lock().get_or_insert_with(Instant::now);
         }
-        let terms = ReserveRequest { contender: self.contender(), ..terms };
+        let lease_ms = if self.renewals.is_some() { to_ms(LONG_LEASE) } else { terms.lease_ms };
+        let terms = ReserveRequest { contender: self.contender(), lease_ms, ..terms };
         Box::pin(self.shared.reserve(keys, terms, deadline))
     }
 
@@ -164,6 +186,7 @@ impl Reserver {
         if self.uses_quota_since.get_mut().take_if(|at| at.elapsed() >= OTHER_USER_WAIT_MAX).is_none() {
             return;
         }
+        self.shared.granted.lock().clear();
         let limit = Instant::now() + RELEASE_WAIT_MAX;
         let mut releases = Vec::new();
         for release in self.shared.releases(self.contender()) {
@@ -184,6 +207,7 @@ impl Reserver {
 
 impl Drop for Reserver {
     fn drop(&mut self) {
+        self.renewals.iter().for_each(CancellationToken::cancel);
         self.shared.release_in_background(self.contender());
     }
 }
@@ -208,6 +232,8 @@ impl Shared {
         let Some(response) = self.leaders.reserve(first_shard, request.clone(), deadline).await else {
             return omitted;
         };
+        // The key is copied, because it would keep its whole message in memory.
+        self.granted.lock().insert(first_shard, (Bytes::copy_from_slice(first), request.may_write));
         self.latest_ms.fetch_max(response.latest_ms, Ordering::Relaxed);
         if response.held_at_ms != 0 {
             self.held_at_ms.lock().insert(response.held_at_ms);
@@ -219,6 +245,24 @@ impl Shared {
             }
         }
         omitted
+    }
+
+    async fn renew_until(self: Arc<Self>, dropped: CancellationToken, contender: Contender) {
+        while timeout(RENEW_INTERVAL, dropped.cancelled()).await.is_err() {
+            let deadline = Instant::now() + LONG_LEASE / 2;
+            let renew = |may_write: bool| {
+                let granted = self.granted.lock();
+                let keys = granted.values().filter(|it| it.1 == may_write).map(|it| it.0.clone()).collect();
+                let lease_ms = to_ms(LONG_LEASE);
+                let terms = ReserveRequest { contender, lease_ms, may_write, ..ReserveRequest::default() };
+                self.reserve(keys, terms, deadline)
+            };
+            join(renew(true), renew(false)).await;
+            if dropped.is_cancelled() {
+                // The renewal may have arrived after the release.
+                self.release_in_background(contender);
+            }
+        }
     }
 
     /// Returns a release for each node. If one is lost, the lease expires.

@@ -12,7 +12,7 @@ use flotilla_raft_store::Group;
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::{Operation, Outcome};
 use flotilla_server::quota::ClientQuota;
-use flotilla_shardkv::{ShardKv, is_expiry_conflict};
+use flotilla_shardkv::ShardKv;
 use flotilla_types::keys::RESERVED_MESSAGE;
 use flotilla_types::shares::Account;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
@@ -265,10 +265,7 @@ impl CommandHandler {
     pub(super) async fn execute(&self, routed: &mut RoutedCommand) -> Reply {
         let gid = routed.gid();
         let deadline = routed.deadline;
-        let mut reply = timeout_at(deadline, self.execute_with_retry(routed)).await.ok();
-        if let Some(refusal) = reply.take_if(|reply| is_expiry_conflict(reply)) {
-            reply = timeout_at(deadline, Box::pin(self.retry_after_expiry(routed, refusal))).await.ok();
-        }
+        let reply = timeout_at(deadline, self.execute_despite_expiry(routed)).await.ok();
         self.hooks.on_reply(reply.map_or_else(|| timed_out(gid), hide_key_locked))
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions, Ops, ShardId, TopologyView};
 use flotilla_env::failpoints::failpoint;
+use flotilla_node::code_probe;
 use flotilla_proto::kv_v1::ReserveRequest;
 use flotilla_reserver::{ClientLeaders, Reserver};
 use flotilla_sim::equal_deadlines;
@@ -205,6 +206,26 @@ fn script_commits_although_its_keys_expire_faster_than_it_runs() {
         Box::pin(join(join_all(tags.iter().map(|tag| write(tag.clone()))), join(read, script))).await;
         let count: u64 = reply.trim_start_matches(':').parse().unwrap_or_else(|_| panic!("{reply}"));
         assert!((KEYS / 4..KEYS).contains(&count), "{count} keys were left when the script committed");
+    });
+}
+
+#[test]
+fn large_delete_of_keys_that_keep_expiring_takes_one_attempt() {
+    const KEYS: u64 = 1000;
+    simulate(async |world, client| {
+        let keys: Vec<_> = (1..=KEYS).map(|index| format!("k{index}")).collect();
+        let ttls = (1..=KEYS).map(Duration::from_millis);
+        let puts =
+            keys.iter().zip(ttls).fold(Ops::new(), |ops, (key, ttl)| ops.put_with_ttl(key.clone(), "", ttl));
+        client.txn(puts).await.expect("the puts");
+        sleep(Duration::from_millis(100)).await;
+        world.failpoints.force(failpoint::LARGE_TXN);
+        let attempts = || world.failpoints.probes()[code_probe::TXN_BEGAN];
+        let before = attempts();
+        let reply = Connection::open(&world, 3).await.run(&format!("DEL {}", keys.join(" "))).await;
+        let count: u64 = reply.trim_start_matches(':').parse().unwrap_or_else(|_| panic!("{reply}"));
+        assert!((KEYS / 2..KEYS).contains(&count), "{count} keys were deleted");
+        assert_eq!(attempts() - before, 1);
     });
 }
 
