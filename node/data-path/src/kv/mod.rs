@@ -19,12 +19,13 @@
 //!
 //! `watch` serves the long polls of watchers, and `lock_waiters` those of clients that wait for a lock.
 //!
-//! This layer decides nothing about data or ownership. It may reject a request early, but only with the reply
-//! that the state machine would give. `reply` converts Raft errors into replies.
+//! This layer decides nothing about data or ownership. It may reject a request early (`admission`), but only
+//! with the reply that the state machine would give. `reply` converts Raft errors into replies.
 //!
 //! `quota` keeps one client's reads from taking the node's memory or CPU. `expiry` proposes the commands that
 //! let keys expire.
 
+mod admission;
 pub mod command_handler;
 pub mod expiry;
 mod lock_queue;

@@ -1,5 +1,5 @@
 //! The write path. [`CommandHandler::write`] proposes a batch of writes, and a single write is a batch of
-//! one.
+//! one. [`admission`](super::admission) first takes out the writes that cannot succeed.
 //!
 //! A stream batches the writes that arrive together, so that they share one timer, one entry in the proposal
 //! queue and one response channel. Without batching, that overhead costs the leader almost as much as
@@ -9,22 +9,17 @@ use std::collections::BTreeMap;
 
 use flotilla_env::blocking::poll_blocking_if;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
-use flotilla_proto::kv_v1::{Code, Command, Reply, ShardPhase, TaggedReply, command};
-use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::{LockMode, Query, QueryResult};
+use flotilla_proto::kv_v1::{Code, Reply, TaggedReply};
 use flotilla_types::GroupId;
-use flotilla_types::shares::UNMETERED;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
+use super::admission::{Admitted, log_refused_keep_alive};
 use super::command_handler::{CommandHandler, RoutedCommand, is_transient};
 use super::lock_queue::hide_key_locked;
 use super::quota::with_counted_reply;
 use super::reply::{applied_reply, propose_refusal, timed_out};
-use super::shares::charge_write;
-use crate::disk::{op_refusal, write_refusal};
-use crate::load::counters::{Access, value_bytes};
 
 /// The most comparisons and operations of a transaction that joins a batch.
 const BATCHED_TXN_OPS_MAX: usize = 32;
@@ -81,40 +76,12 @@ impl CommandHandler {
     /// Proposes writes to one group as one proposal, and stores each reply in its write.
     pub(super) async fn write(&self, writes: &mut [RoutedCommand]) {
         let Some(group) = writes.first().map(|routed| routed.group.clone()) else { return };
-        let gid = group.id().gid;
         let now_ms = group.command_timestamp().await;
-        let mut commands = Vec::with_capacity(writes.len());
-        let mut charges = Vec::new();
-        let machine = group.machine();
-        let is_leader = group.is_leader();
-        let disk_full = write_refusal(&group);
-        let reservations = self.context.transactions.reservations();
-        for routed in writes.iter_mut() {
-            let write = routed.to_write(reservations.timestamp(gid, routed.holder, now_ms));
-            routed.reply = self
-                .handoff_refusal(&machine, routed)
-                .or_else(|| freeze_refusal(&machine, routed, &write))
-                .or_else(|| op_refusal(&group, disk_full.as_ref()?, routed.shard, &routed.op));
-            if routed.reply.is_none() && routed.account != UNMETERED {
-                match charge_write(&self.context.env.memory, routed.account, routed.op.footprint()) {
-                    Ok(charge) => charges.push(charge),
-                    Err(refusal) => routed.reply = Some(Reply { gid: gid.get(), ..refusal }),
-                }
-            }
-            self.hooks.before_propose(routed);
-            self.context.lock_waiters.before_propose(routed);
-            if routed.reply.is_none() {
-                // Under overload, many writes time out before they are applied. They must count too.
-                if is_leader && machine.serves(routed.shard) {
-                    self.record_load(routed);
-                }
-                commands.push(Command { kind: Some(command::Kind::Write(write)) });
-            }
-        }
-        drop(machine);
+        let Admitted { commands, _charges } = self.admit_writes(&group, writes, now_ms);
         if commands.is_empty() {
             return;
         }
+        let gid = group.id().gid;
         let proposed = writes.iter_mut().filter(|routed| routed.reply.is_none());
         match group.propose_many(commands).await {
             Ok(responses) => {
@@ -128,15 +95,6 @@ impl CommandHandler {
                 let refusal = propose_refusal(gid, error);
                 proposed.for_each(|routed| routed.reply = Some(refusal.clone()));
             }
-        }
-    }
-
-    fn record_load(&self, RoutedCommand { shard, op, .. }: &RoutedCommand) {
-        let counters = &self.context.loads.counters;
-        if let Some(OpKind::Txn(txn)) = &op.kind {
-            counters.record_txn(txn, self.context.topology.shard_count(), Access::Write);
-        } else if let Some(key) = op.key() {
-            counters.record_op(*shard, key, Access::Write, value_bytes(op));
         }
     }
 
@@ -217,54 +175,6 @@ impl CommandHandler {
                 return Ok(reply);
             }
         }
-    }
-
-    /// During a handoff, rejects a write from the applied state to save a Raft round trip.
-    ///
-    /// The write is proposed anyway if the shard's final chunk is already queued, because it will be applied
-    /// after that chunk; or if this replica's leadership is uncertain, because its state may be stale.
-    fn handoff_refusal(&self, machine: &ShardKv, routed: &RoutedCommand) -> Option<Reply> {
-        let group = &routed.group;
-        let shard = routed.shard;
-        let moving = matches!(machine.phase(shard), ShardPhase::Pulling | ShardPhase::Sealed);
-        if !moving || self.context.moves.handoffs.contains(routed.gid(), shard) {
-            return None;
-        }
-        let is_leader = group.is_leader() && group.leader().is_some();
-        let key = routed.op.primary_key().filter(|_| is_leader)?.clone();
-        match group.read_local(Query::Get { shard, key, now_ms: 0, locks: LockMode::Ignore }) {
-            Ok(QueryResult::Reply(reply)) if !reply.is_outcome() => Some(reply),
-            _ => None,
-        }
-    }
-}
-
-/// Rejects a write to a frozen group without proposing it. Only the leader does so: a follower may not have
-/// applied the thaw yet, and redirects to the leader as usual. The same holds for a leader that has lost its
-/// quorum, on which a write would otherwise wait for a thaw that it never learns of.
-fn freeze_refusal(machine: &ShardKv, routed: &RoutedCommand, write: &command::Write) -> Option<Reply> {
-    if !machine.is_frozen() || !routed.group.is_leader() || routed.group.leader().is_none() {
-        return None;
-    }
-    match routed.group.read_local(Query::PrecheckWrite(write.clone())) {
-        Ok(QueryResult::Reply(refusal)) => {
-            log_refused_keep_alive(machine, write, &refusal);
-            Some(refusal)
-        }
-        _ => None,
-    }
-}
-
-/// Logs an event if `reply` refuses a keep-alive because of the limits of a frozen group.
-fn log_refused_keep_alive(machine: &ShardKv, write: &command::Write, reply: &Reply) {
-    if machine.is_deferral_refusal(write, reply) {
-        let gid = reply.gid;
-        tracing::warn!(
-            event = "keep_alive_refused",
-            gid,
-            "a lock in group {gid} may be lost: {}",
-            reply.message
-        );
     }
 }
 

@@ -18,7 +18,9 @@ use flotilla_types::{GroupId, shard_of_key};
 use tokio::time::{Duration, Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{Blocker, Reservations, Scope, Table, Waiter, key_reserved, lease_duration};
+use super::table::{Table, lease_duration};
+use super::waiter::{Blocker, Waiter};
+use super::{Reservations, Scope, key_reserved};
 use crate::kv::command_handler::{CommandHandler, timeout};
 use crate::kv::quota::read_local;
 
