@@ -1,67 +1,42 @@
-//! [`LargeRequest`]: keeps the other writers of a queue from making a [large](crate::overlay::limits) request
-//! conflict.
+//! How a [large](crate::overlay::limits) request avoids conflicts, each of which would cost it seconds.
 //!
-//! An attempt of such a request takes seconds, so it reserves keys from the start and renews their leases.
+//! It reserves keys from its first attempt on, and keeps its leases alive. If it finds keys that are about to
+//! expire, it gives up that attempt before the commit, and holds all its keys in the next.
 
-use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_gateway::KeyReservation;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
-/// The longest lease that a leader grants, and how often it is renewed.
-const LEASE: Duration = Duration::from_secs(6);
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+use super::retry::Losses;
+use crate::overlay::Overlay;
+
 /// The most keys of a load that the first attempt reserves. The keys for which clients compete, such as the
 /// lists of a queue, are few and come first. Reserving its jobs as well would take longer than loading them.
 const FIRST_RESERVED_KEYS_MAX: usize = 1024;
+/// How long the rest of an attempt is expected to take at most, beyond the time of all work so far.
+const COMMIT_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The leases of one large request.
-#[derive(Default)]
-pub(crate) struct LargeRequest {
-    /// Some of the reserved keys. A node renews all leases of a holder together with any one of them.
-    reserved: Vec<Bytes>,
-    renewed_at: Option<Instant>,
-}
-
-impl LargeRequest {
-    /// Returns whether to reserve the `keys` of a load, after the request has had `conflicts`.
-    pub fn should_reserve(&mut self, keys: &[Bytes], conflicts: usize) -> bool {
-        if conflicts == 0 && keys.len() > FIRST_RESERVED_KEYS_MAX {
-            return false;
-        }
-        let capacity = FIRST_RESERVED_KEYS_MAX - self.reserved.len();
-        self.reserved.extend(keys.iter().take(capacity).cloned());
-        self.renewed_at.get_or_insert_with(Instant::now);
-        true
-    }
-
-    async fn keep_renewing<T>(&mut self, reservation: &mut KeyReservation) -> T {
-        while let Some(renewed_at) = self.renewed_at {
-            sleep_until(renewed_at + RENEWAL_INTERVAL).await;
-            reservation.acquire(self.reserved.clone(), Instant::now() + LEASE).await;
-            self.renewed_at = Some(Instant::now());
-        }
-        pending().await
+/// Reserves the `keys` of a load, after the request has had `losses`, if that is worth its time.
+pub(super) async fn reserve(
+    reservation: &mut KeyReservation,
+    keys: Vec<Bytes>,
+    losses: Losses,
+    deadline: Instant,
+) {
+    reservation.keep_alive();
+    if losses.conflicts > 0 || keys.len() <= FIRST_RESERVED_KEYS_MAX {
+        reservation.acquire(keys, deadline).await;
     }
 }
 
-/// Returns the start of work that gets the longest lease, which lasts twice as long as the work so far.
-pub(crate) fn start_of_leases() -> Instant {
-    Instant::now().checked_sub(LEASE / 2).unwrap_or_else(Instant::now)
-}
-
-/// Awaits `work`, and meanwhile renews the `reservation` of a `large` request.
-pub(crate) async fn renew_during<T>(
-    large: &mut Option<Box<LargeRequest>>,
-    reservation: &mut Option<KeyReservation>,
-    work: impl Future<Output = T>,
-) -> T {
-    let (Some(large), Some(reservation)) = (large, reservation) else { return work.await };
-    tokio::select! {
-        biased;
-        result = work => result,
-        never = Box::pin(large.keep_renewing(reservation)) => never,
-    }
+/// Returns whether a request that began at `started` must hold its keys, and does not yet.
+///
+/// One that reads the time needs a forecast once its keys are held. That takes several attempts, so it first
+/// tries without.
+pub(super) fn must_hold_keys(overlay: &Overlay, losses: Losses, started: Instant) -> bool {
+    !losses.keys_keep_expiring()
+        && !overlay.has_observed_time()
+        && overlay.has_key_expiring_within(COMMIT_TIME_MAX + started.elapsed())
 }

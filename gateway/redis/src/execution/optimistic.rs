@@ -25,7 +25,6 @@
 
 use std::collections::HashMap;
 use std::mem::take;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -45,10 +44,10 @@ use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::blocking::Served;
 use super::executor::Work;
 use super::executor::{Executor, contended, is_worth_splitting, may_be_caused_by_one_part};
-use super::large::{self, LargeRequest};
+use super::large;
 use super::lister::Lister;
 use super::pubsub;
-use super::retry::{Conflict, HORIZON_MAX, Losses, Retry, Step, next_step};
+use super::retry::{Conflict, EXPIRIES_BEFORE_PAUSE, HORIZON_MAX, Losses, Retry, Step, next_step};
 use crate::overlay::forecast::Forecast;
 use crate::overlay::limits::{LARGE_TIME_MAX, Limits};
 use crate::overlay::working_memory::Meter;
@@ -93,7 +92,7 @@ pub(crate) struct Execution<'a> {
     /// Each run starts with a copy of it.
     meter: Meter,
     /// Set once the only batch has exceeded the ordinary limits.
-    large: Option<Box<LargeRequest>>,
+    is_large: bool,
     reservation: Option<KeyReservation>,
     lister: Lister,
     losses: Losses,
@@ -123,7 +122,7 @@ impl<'a> Execution<'a> {
             overlay: executor.new_overlay(),
             memory: Vec::new(),
             meter: Meter::new(executor.working_memory()),
-            large: None,
+            is_large: false,
             reservation: None,
             lister: Lister::default(),
             losses: Losses::default(),
@@ -137,8 +136,7 @@ impl<'a> Execution<'a> {
     /// Makes all further loads reserve their keys, until the execution is dropped.
     pub fn reserve_keys(&mut self) {
         if self.reservation.is_none() {
-            let started = if self.large.is_some() { large::start_of_leases() } else { self.started };
-            self.reservation = Some(self.executor.gateway().reservation(&self.first.call, started));
+            self.reservation = Some(self.executor.gateway().reservation(&self.first.call, self.started));
         }
     }
 
@@ -189,7 +187,7 @@ impl<'a> Execution<'a> {
     }
 
     fn needs_large_limits(&self, error: &Error) -> bool {
-        error.reason == Reason::TooLarge && self.batches.len() == 1 && self.large.is_none()
+        error.reason == Reason::TooLarge && self.batches.len() == 1 && !self.is_large
     }
 
     /// Waits for the memory of a large request, and prepares its first attempt.
@@ -201,7 +199,7 @@ impl<'a> Execution<'a> {
         self.replace_overlay(self.overlay.cleared());
         self.meter = self.executor.admit_large_request(&self.first.call).await?;
         self.overlay.limits = Limits::large(self.executor.gateway());
-        self.large = Some(Box::default());
+        self.is_large = true;
         self.losses = Losses::default();
         self.deadline = Instant::now() + LARGE_TIME_MAX;
         // A busy queue would make the first attempt conflict, and that costs seconds.
@@ -248,12 +246,15 @@ impl<'a> Execution<'a> {
 
     async fn prepare_retry(&mut self, retry: Retry) {
         self.losses = retry.losses;
+        if self.must_hold_keys() {
+            self.losses.expiries = EXPIRIES_BEFORE_PAUSE;
+        }
         if !retry.serves_blocked_clients {
             self.served = Served::default();
         }
         self.lister.add_databases_of(self.overlay.loaded_keys());
         self.was_read_only = !self.overlay.has_writes();
-        if retry.reserves_keys || self.large.is_some() {
+        if retry.reserves_keys || self.is_large {
             self.reserve_keys();
         }
         let mut overlay = self.overlay.for_retry(retry.horizon.map(Forecast::new));
@@ -295,11 +296,15 @@ impl<'a> Execution<'a> {
         let keeps_finding_keys =
             self.runs >= RUNS_BEFORE_FORECAST && (has_guessed_wrong || self.has_changed_keys);
         // A forecast would fail a large request that merely has many keys to find.
-        let is_slow = self.large.is_some() && self.round_time.is_some_and(|time| time > HORIZON_MAX / 32);
+        let is_slow = self.is_large && self.round_time.is_some_and(|time| time > HORIZON_MAX / 32);
         let keeps_finding_keys = keeps_finding_keys && !is_slow;
         self.batches.len() == 1
             && self.overlay.has_observed_time()
             && self.overlay.forecast().map_or(keeps_finding_keys, Forecast::is_late)
+    }
+
+    fn must_hold_keys(&self) -> bool {
+        self.is_large && large::must_hold_keys(&self.overlay, self.losses, self.started)
     }
 
     /// Makes one attempt. Returns `None` after a conflict.
@@ -399,7 +404,7 @@ impl<'a> Execution<'a> {
             if has_found_keys {
                 self.round_time = run_started.as_ref().map(Instant::elapsed);
             }
-            if self.is_behind_time() || self.overlay.has_stale_pages() {
+            if self.is_behind_time() || self.overlay.has_stale_pages() || self.must_hold_keys() {
                 return Ok(None);
             }
             if let Some(outcomes) = outcomes.take().filter(|_| self.overlay.is_run_valid()) {
@@ -429,7 +434,7 @@ impl<'a> Execution<'a> {
             outcomes = self.run_with_memory(deadline).await?;
             if let Some([BatchOutcome::Failed(error)]) = outcomes.as_deref()
                 && error.reason == Reason::TooLarge
-                && self.large.is_none()
+                && !self.is_large
             {
                 self.batches = &self.batches[..1];
                 return Err(error.clone());
@@ -456,8 +461,7 @@ impl<'a> Execution<'a> {
                 self.batches,
                 deadline,
             );
-            (self.overlay, self.served, outcomes) =
-                large::renew_during(&mut self.large, &mut self.reservation, pin!(run)).await?;
+            (self.overlay, self.served, outcomes) = run.await?;
             self.count_memory(self.overlay.page_bytes() - page_bytes);
             let Some(bytes) = take(&mut self.overlay.meter).shortage() else { return Ok(outcomes) };
             // Executions that kept their memory while they wait for more could deadlock.
@@ -510,10 +514,11 @@ impl<'a> Execution<'a> {
         let keys: Vec<Bytes> = keys.map(|(key, _)| key.clone()).collect();
         let key_count = keys.len();
         executor.count(Work::Load);
-        if let Some(reservation) = self.reservation.as_mut().filter(|_| key_count > 0)
-            && self.large.as_mut().is_none_or(|large| large.should_reserve(&keys, self.losses.conflicts))
-        {
-            reservation.acquire(keys, self.deadline).await;
+        if let Some(reservation) = self.reservation.as_mut().filter(|_| key_count > 0) {
+            match self.is_large {
+                true => large::reserve(reservation, keys, self.losses, self.deadline).await,
+                false => reservation.acquire(keys, self.deadline).await,
+            }
         }
         let is_small = missing.len() <= TXN_OPS_MAX;
         if key_count > 1 && is_small && (self.was_read_only || !batch::may_write(self.batches)) {
@@ -528,16 +533,14 @@ impl<'a> Execution<'a> {
         }
         let mut bytes = 0;
         let gateway = executor.gateway();
-        let mut reads =
-            if missing.len() <= READ_KEYS_MAX || key_count == missing.len() && self.large.is_none() {
-                gateway.load(&call, missing)
-            } else {
-                let parts: Vec<_> =
-                    missing.chunks(READ_KEYS_MAX).map(|it| gateway.load(&call, it.to_vec())).collect();
-                stream::iter(parts).flatten_unordered(CONCURRENT_READS_MAX).boxed()
-            };
-        while let Some(gets) = large::renew_during(&mut self.large, &mut self.reservation, reads.next()).await
-        {
+        let mut reads = if missing.len() <= READ_KEYS_MAX || key_count == missing.len() && !self.is_large {
+            gateway.load(&call, missing)
+        } else {
+            let parts: Vec<_> =
+                missing.chunks(READ_KEYS_MAX).map(|it| gateway.load(&call, it.to_vec())).collect();
+            stream::iter(parts).flatten_unordered(CONCURRENT_READS_MAX).boxed()
+        };
+        while let Some(gets) = reads.next().await {
             bytes += self.add(gets?)?;
         }
         Ok(bytes)
@@ -561,7 +564,7 @@ impl<'a> Execution<'a> {
 
     /// Counts `bytes` against the connection, unless the permit of a large request covers them.
     fn count_memory(&mut self, bytes: usize) {
-        if self.large.is_none() {
+        if !self.is_large {
             self.memory.extend(self.first.call.quota.acquire_memory(bytes));
         }
     }
@@ -569,7 +572,7 @@ impl<'a> Execution<'a> {
     /// A large request has its memory, so its reads must not wait for that of its connection.
     fn call_for_load(&self) -> Call {
         let call = self.call().clone();
-        if self.large.is_some() { Call { quota: ClientQuota::standalone(), ..call } } else { call }
+        if self.is_large { Call { quota: ClientQuota::standalone(), ..call } } else { call }
     }
 
     /// Commits the overlay, and returns whether its comparisons held. This has a time limit of its own,
@@ -592,7 +595,7 @@ impl<'a> Execution<'a> {
             }
         }
         let random = &*self.executor.gateway().env().random;
-        let txn = blocking_if(self.large.is_some(), || self.overlay.to_txn(&watches, random));
+        let txn = blocking_if(self.is_large, || self.overlay.to_txn(&watches, random));
         let Some(mut txn) = txn else { return Ok(true) };
         if self.executor.gateway().topology().config.cluster_version
             >= flotilla_types::cluster_version::SECOND
@@ -602,13 +605,11 @@ impl<'a> Execution<'a> {
         if self.has_undeclared_writer() {
             self.overlay.record_hints(&txn, self.first.call.caller.account());
         }
-        if self.large.is_none() {
+        if !self.is_large {
             return self.executor.commit(self.call(), txn).await;
         }
         self.executor.gateway().mark_as_large(&mut txn);
-        let call = self.call().clone();
-        let commit = poll_blocking_if(true, Box::pin(self.executor.commit(&call, txn)));
-        large::renew_during(&mut self.large, &mut self.reservation, commit).await
+        poll_blocking_if(true, Box::pin(self.executor.commit(self.call(), txn))).await
     }
 
     /// Waits for the time of `forecast`, and advances the holds to it. Returns false if the clock went back.

@@ -20,7 +20,7 @@ const SERVING_CONFLICTS_MAX: usize = 8;
 /// The attempts that a reader may lose to changed pages before it reserves its keys: one for each level.
 const STALE_READS_MAX: usize = 3;
 /// The attempts that a batch loses to expiry before it pauses clocks.
-const EXPIRIES_BEFORE_PAUSE: usize = 2;
+pub(super) const EXPIRIES_BEFORE_PAUSE: usize = 2;
 /// The attempts that a script loses to expiry before it runs on a forecast, if it keeps finding new keys.
 const EXPIRIES_BEFORE_FORECAST: usize = 4;
 /// The loads and runs for which a forecast leaves time at least.

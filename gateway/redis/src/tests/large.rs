@@ -149,6 +149,48 @@ fn slow_large_request_renews_its_leases_and_the_next_writer_outlasts_it() {
     assert!(client.runtime.block_on(renewals).expect("no panic") > 2);
 }
 
+/// Returns a client of a slow store, whose `count` keys expire evenly from 2 s to 10 minutes from now.
+fn with_expiring_keys(count: u64) -> Client {
+    let client = client();
+    let mut store = client.store.0.lock();
+    store.latency = Duration::from_millis(900);
+    for index in 0..count {
+        let deadline_ms = store.now_ms() + 2000 + index * 600_000 / count;
+        store.put(format!("k{index}"), "v");
+        store.deadlines.insert(format!("k{index}").into(), deadline_ms);
+    }
+    drop(store);
+    client
+}
+
+#[test]
+fn large_request_on_keys_that_keep_expiring_commits_once() {
+    const KEYS: usize = 20_000;
+    fn script(client: &Client) -> usize {
+        let delete = "local n = 0 for i = 0, 19999 do n = n + redis.call('del', 'k' .. i) end return n";
+        let Value::Integer(count) = client.eval(delete, &[]) else { panic!("the script has failed") };
+        count as usize
+    }
+    fn transaction(client: &Client) -> usize {
+        let commands: Vec<_> = (0..KEYS).map(|index| format!("getdel k{index}")).collect();
+        let replies = client.multi(&commands.iter().map(String::as_str).collect::<Vec<_>>());
+        replies.iter().filter(|reply| **reply != Value::Null).count()
+    }
+    fn read(client: &Client) -> usize {
+        client.text(&format!("exists {}", numbered("k", KEYS))).parse().expect("a count")
+    }
+    for (request, commits, validations) in
+        [(script as fn(&Client) -> _, 1, 0), (transaction, 1, 0), (read, 0, 1)]
+    {
+        let client = with_expiring_keys(KEYS as u64);
+        let alive = request(&client);
+        assert!((KEYS * 9 / 10..KEYS).contains(&alive), "{alive} keys were alive");
+        let store = client.store.0.lock();
+        assert_eq!((store.commits, store.validations), (commits, validations));
+        assert_eq!(store.rows.is_empty(), commits > 0);
+    }
+}
+
 /// Makes the store refuse all requests with `cause`, for longer than a request waits.
 fn overload_for_a_while(client: &Client, cause: RefusalCause) {
     client.store.0.lock().refusal =

@@ -106,7 +106,7 @@ impl State {
         self.rows.get(key.as_bytes()).map(|row| row.0.clone())
     }
 
-    fn now_ms(&self) -> u64 {
+    pub fn now_ms(&self) -> u64 {
         let elapsed_ms = self.started.map_or(0, |started| started.elapsed().as_millis() as u64);
         1000 * (1000 + self.loads) + self.validations + elapsed_ms
     }
