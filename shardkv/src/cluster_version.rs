@@ -1,7 +1,7 @@
 //! The cluster version that each command needs. The matches list every kind, so that a new one does not
 //! compile until it has a version.
 
-use flotilla_types::cluster_version::{FIRST, SECOND};
+use flotilla_types::cluster_version::{FIRST, SECOND, THIRD};
 
 use crate::api::Txn;
 use crate::api::command::Kind;
@@ -16,6 +16,7 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
         Kind::Prepare(prepare) => txn_version(&prepare.part),
         Kind::FollowRestore(command) => command.step.as_ref().map_or(FIRST, follow_version),
         Kind::Recovery(command) => command.kind.as_ref().map_or(FIRST, recovery_version),
+        Kind::HoldExpiry(hold) if hold.renews => THIRD,
         Kind::Reconfigure(_)
         | Kind::InsertShards(_)
         | Kind::Seal(_)

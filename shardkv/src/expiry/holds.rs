@@ -15,20 +15,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use flotilla_types::cluster_version::THIRD;
+use flotilla_types::limits::TxnLimits;
 use flotilla_types::shares::{self, Ledger};
-use flotilla_types::{ShardId, shard_of_key};
+use flotilla_types::{ShardId, StateMachine, shard_of_key};
 
 use crate::api::{Hold, HoldExpiry, Reply};
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
 use crate::validate::ValidatedWrite;
 
-/// The age at which `Expire` ends a hold whose leader has failed to. It exceeds the longest lease.
+/// How long after its start or its renewal `Expire` ends a hold whose leader has failed to.
 const HOLD_MS_MAX: u64 = 10_000;
-/// The size of a shard's holds. They are part of its state, which is stored after each batch of writes.
-const HOLD_BYTES_MAX: u64 = 256 * 1024;
-/// What a hold counts beyond its hashes. It limits the number of holds in which a key is looked up.
-const HOLD_OVERHEAD_BYTES: u64 = 1024;
+/// The size of a shard's holds. They are part of its state, which is stored after each batch of writes. It
+/// suffices for the largest transaction, whose keys may all have one hashtag.
+const HOLD_BYTES_MAX: u64 = (TxnLimits::LARGE.keys * size_of::<KeyHash>()) as u64 / 4 * 5;
+const HOLD_BYTES_MAX_BEFORE_THIRD: u64 = 256 * 1024;
+/// The number of holds in which a key may have to be looked up. Each counts that part of the size beyond its
+/// hashes.
+const HOLDS_MAX: u64 = 256;
 
 type KeyHash = [u8; 8];
 
@@ -36,15 +41,20 @@ impl ShardKv {
     /// Holds are advisory, so this skips a shard that the group does not serve or that has too many.
     /// The reply's `time_ms` is the latest Unix time at which a hold began.
     pub(crate) fn hold_expiry(&mut self, request: HoldExpiry) -> Reply {
-        let HoldExpiry { holder, keys, now_ms, account, advances } = request;
+        let HoldExpiry { holder, keys, now_ms, account, advances, renews } = request;
         let mut latest_ms = 0;
         if keys.is_empty() {
             let has_hold = |shard: &ShardId| self.state(*shard).holds.iter().any(|it| it.holder == holder);
             let shards: Vec<ShardId> = self.expiring.iter().copied().filter(has_hold).collect();
             for shard in shards {
-                self.change_served(shard, |state| state.end_holds(|hold| hold.holder == holder));
+                self.change_served(shard, |state| match renews {
+                    true => state.renew_holds(holder, now_ms),
+                    false => state.end_holds(|hold| hold.holder == holder),
+                });
             }
         } else if now_ms != 0 {
+            let bytes_max =
+                if self.cluster_version() >= THIRD { HOLD_BYTES_MAX } else { HOLD_BYTES_MAX_BEFORE_THIRD };
             let mut by_shard = BTreeMap::<ShardId, BTreeSet<KeyHash>>::new();
             for key in &keys {
                 by_shard.entry(shard_of_key(key, self.options.shards)).or_default().insert(hash(key));
@@ -59,13 +69,9 @@ impl ShardKv {
                     // A new attempt must see all its keys at one time, also if some have left their hold.
                     state.shrink_holds(&hashes, |hold| hold.holder == holder);
                     let key_hashes = hashes.into_iter().flatten().collect();
-                    state.add_hold(Hold {
-                        holder,
-                        key_hashes,
-                        time_ms: state.time_ms,
-                        account,
-                        grace_until_ms: 0,
-                    });
+                    let hold =
+                        Hold { holder, key_hashes, time_ms: state.time_ms, account, ..Hold::default() };
+                    state.add_hold(hold, bytes_max);
                 });
             }
         }
@@ -151,6 +157,13 @@ impl ShardState {
         self.lower_next_expiry(self.holds.iter().map(lapses_at_ms).min().unwrap_or(0));
     }
 
+    fn renew_holds(&mut self, holder: u64, now_ms: u64) {
+        self.time_ms = self.time_at(now_ms);
+        for hold in self.holds.iter_mut().filter(|hold| hold.holder == holder) {
+            hold.renewed_at_ms = self.time_ms;
+        }
+    }
+
     fn advance_holds(&mut self, holder: u64, hashes: &BTreeSet<KeyHash>, now_ms: u64) {
         let time_ms = self.to_replicated_ms(now_ms);
         self.lower_next_expiry(self.holds.first().map_or(0, |hold| hold.time_ms.saturating_add(1)));
@@ -163,12 +176,12 @@ impl ShardState {
         self.shrink_holds(hashes, |hold| hold.time_ms < time_ms);
     }
 
-    fn add_hold(&mut self, hold: Hold) {
-        let size = |hold: &Hold| hold.key_hashes.len() as u64 + HOLD_OVERHEAD_BYTES;
+    fn add_hold(&mut self, hold: Hold, bytes_max: u64) {
+        let size = |hold: &Hold| hold.key_hashes.len() as u64 + bytes_max / HOLDS_MAX;
         let mut ledger = Ledger::new();
         self.holds.iter().for_each(|hold| shares::charge(&mut ledger, hold.account, size(hold)));
         let bytes: u64 = self.holds.iter().chain([&hold]).map(size).sum();
-        if bytes <= HOLD_BYTES_MAX && shares::check(&ledger, hold.account, HOLD_BYTES_MAX).is_ok() {
+        if bytes <= bytes_max && shares::check(&ledger, hold.account, bytes_max).is_ok() {
             self.holds.push(hold);
             self.schedule_end_of_holds();
         }
@@ -198,7 +211,10 @@ pub(super) fn oldest_hold<'h>(holds: &'h [Hold], key: &[u8]) -> Option<&'h Hold>
 }
 
 fn lapses_at_ms(hold: &Hold) -> u64 {
-    if hold.grace_until_ms == 0 { hold.time_ms.saturating_add(HOLD_MS_MAX) } else { hold.grace_until_ms }
+    match hold.grace_until_ms {
+        0 => hold.time_ms.max(hold.renewed_at_ms).saturating_add(HOLD_MS_MAX),
+        until_ms => until_ms,
+    }
 }
 
 fn has_keys(hold: &Hold) -> bool {

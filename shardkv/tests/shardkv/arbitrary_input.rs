@@ -303,7 +303,7 @@ fn kind() -> BoxedStrategy<Kind> {
         2 => (0..2u64, 0..=KEYS.len(), number()).prop_map(|(holder, count, now_ms)| {
             let keys = KEYS.into_iter().take(count).map(Bytes::from_static).collect();
             let advances = count == 1;
-            Kind::HoldExpiry(HoldExpiry { holder, keys, now_ms, account: holder, advances })
+            Kind::HoldExpiry(HoldExpiry { holder, keys, now_ms, account: holder, advances, renews: count == 0 && now_ms % 2 == 1 })
         }),
         1 => (small_number(), number(), number()).prop_map(|(shard, now_ms, grace_ms)| {
             Kind::GracePeriod(GracePeriod { shards: vec![shard], now_ms, grace_ms })

@@ -9,7 +9,8 @@ use flotilla_shardkv::api::{Code, GracePeriod, HoldExpiry, LockMode, Query, Quer
 use flotilla_shardkv::{is_expiry_conflict, merge_evaluations};
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
 use flotilla_shardkv_testkit::cluster::{expire, get, keep_alive, put, to_bytes};
-use flotilla_types::ShardId;
+use flotilla_types::cluster_version::{SECOND, THIRD};
+use flotilla_types::{ShardConfig, ShardId};
 
 use super::{A, A2, A3, B, Fixture, P, P2, SHARDS, ops, text};
 
@@ -60,8 +61,18 @@ impl Fixture {
 
     fn hold(&mut self, holder: u64, account: u64, keys: &[&[u8]]) {
         let keys = keys.iter().copied().map(to_bytes).collect();
-        let hold = HoldExpiry { holder, keys, now_ms: self.cluster.now_ms, account, advances: false };
+        let hold = HoldExpiry { holder, keys, now_ms: self.cluster.now_ms, account, ..HoldExpiry::default() };
         self.serving(0).commit(Kind::HoldExpiry(hold));
+    }
+
+    /// Raises the cluster version of the group that serves shard 0.
+    fn finalize(&mut self, cluster_version: u32) {
+        let latest = self.cluster.configs.last().expect("a config").clone();
+        self.serving(0).commit(Kind::Reconfigure(ShardConfig {
+            num: latest.num + 1,
+            cluster_version,
+            ..latest
+        }));
     }
 
     /// Sends `requests` with the timestamp of the hold.
@@ -155,6 +166,35 @@ fn hold_ends_with_a_new_attempt_a_freeze_a_move_or_its_age() {
 }
 
 #[test]
+fn hold_lasts_for_as_long_as_it_is_renewed() {
+    let mut fixture = Fixture::with_hold();
+    fixture.finalize(THIRD);
+    for _ in 0..6 {
+        fixture.cluster.now_ms += 9000;
+        assert_eq!(fixture.sweep(), 2);
+        let now_ms = fixture.cluster.now_ms;
+        let renewal = HoldExpiry { holder: HOLDER, now_ms, renews: true, ..HoldExpiry::default() };
+        fixture.serving(0).commit(Kind::HoldExpiry(renewal));
+    }
+    fixture.cluster.now_ms += 10_000;
+    assert_eq!(fixture.sweep(), 0);
+}
+
+#[test]
+fn shard_holds_the_keys_of_a_large_transaction_from_version_3_on() {
+    let others: Vec<String> = (0..60_000).map(|index| format!("{{b}}{index}")).collect();
+    let keys: Vec<&[u8]> = others.iter().map(String::as_bytes).chain([A]).collect();
+    for (cluster_version, rows_left) in [(SECOND, 0), (THIRD, 1)] {
+        let mut fixture = Fixture::with_watched_shard();
+        fixture.finalize(cluster_version);
+        fixture.put_expiring(&[A]);
+        fixture.hold(HOLDER, 0, &keys);
+        fixture.cluster.now_ms += TTL_MS;
+        assert_eq!(fixture.sweep(), rows_left);
+    }
+}
+
+#[test]
 fn intent_applies_its_vote_after_the_hold_has_ended() {
     let mut fixture = Fixture::with_hold();
     fixture.while_paused(|fixture| fixture.committed(ops(vec![expire(A, TTL_MS), put(P, b"", 0)])));
@@ -228,7 +268,7 @@ fn hold_advances_to_a_time_before_that_of_its_shard() {
     for (earlier_ms, value) in [(1, "v"), (0, "-"), (1, "-")] {
         let now_ms = fixture.cluster.now_ms - earlier_ms;
         let keys = vec![to_bytes(A), to_bytes(A2)];
-        let advance = HoldExpiry { holder: HOLDER, keys, now_ms, account: 0, advances: true };
+        let advance = HoldExpiry { holder: HOLDER, keys, now_ms, advances: true, ..HoldExpiry::default() };
         fixture.serving(0).commit(Kind::HoldExpiry(advance));
         assert_eq!(fixture.values_for_holder(), [value; 2]);
     }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_client::{Client, ClientOptions, Ops, ShardId, TopologyView};
+use flotilla_client::{Bytes, Client, ClientOptions, Ops, ShardId, TopologyView};
 use flotilla_env::failpoints::failpoint;
 use flotilla_node::code_probe;
 use flotilla_proto::kv_v1::ReserveRequest;
@@ -170,6 +170,33 @@ fn held_key_delays_only_its_own_readers() {
         assert!(holder.get("{t}held").await.expect("a read").is_some());
         drop(reserver);
         assert!(read.await.expect("a read").is_none());
+    });
+}
+
+#[test]
+fn holder_that_is_kept_alive_sees_its_keys_at_one_time_for_a_minute() {
+    const TTL: Duration = Duration::from_millis(500);
+    simulate(async |world, client| {
+        let keys = [0, 1].map(|shard| Bytes::from(key_in_shard("held", shard, 2)));
+        for key in &keys {
+            client.put_with_ttl(key.clone(), "", TTL).await.expect("a put");
+        }
+        let node = peer_client(&world, &client);
+        let mut reserver = new_reserver(&node, UNMETERED);
+        reserver.keep_alive();
+        let pauses_clock = true;
+        reserver.acquire(&keys, &[], Instant::now(), pauses_clock, Instant::now() + TTL).await;
+        sleep(Duration::from_secs(60)).await;
+        let holder = node.with_holder(reserver.holder());
+        for key in &keys {
+            assert!(holder.get(key.clone()).await.expect("a read").is_some());
+        }
+        drop(reserver);
+        for key in keys {
+            assert!(
+                timeout(TTL, Box::pin(client.get(key))).await.expect("no wait").expect("a read").is_none()
+            );
+        }
     });
 }
 

@@ -14,8 +14,9 @@ use flotilla_proto::kv_v1::{Command, Contender, Holder, Reply, ReserveRequest, c
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{HoldExpiry, LockMode, Query, QueryResult};
-use flotilla_types::{GroupId, shard_of_key};
-use tokio::time::{Duration, Instant, sleep};
+use flotilla_types::cluster_version::THIRD;
+use flotilla_types::{GroupId, StateMachine, shard_of_key};
+use tokio::time::{Duration, Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::table::{Table, lease_duration};
@@ -29,6 +30,8 @@ use crate::kv::quota::read_local;
 const CLOCK_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The longest such wait during which it keeps the holder's keys from their writers, who may renew them.
 const RESERVED_WAIT_MAX: Duration = Duration::from_millis(250);
+/// How often a leader renews the holds of a holder whose lease lasts. A hold lapses after 10 seconds without.
+const HOLD_RENEW_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What has become of a holder's keys while the leader waited for its clock.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -96,14 +99,16 @@ impl CommandHandler {
 }
 
 impl Reservations {
-    /// Pauses the clock of `holder` in `group`, and ends its holds there when its lease ends.
+    /// Pauses the clock of `holder` in `group`, and keeps its holds there for as long as its lease lasts.
     pub(super) async fn pause(&self, group: &Group<ShardKv>, holder: Holder) {
         let clock_ms = group.command_timestamp().await;
         let ended = self.table.lock().pause(group.id().gid, holder, clock_ms);
         let Some(ended) = ended else { return };
         let group = group.clone();
         self.spawner.spawn(async move {
-            ended.cancelled().await;
+            while timeout_at(Instant::now() + HOLD_RENEW_INTERVAL, ended.cancelled()).await.is_err() {
+                ended.run_until_cancelled(renew_holds(&group, holder)).await;
+            }
             // If this fails, the holds end when a request meets them, or when they lapse.
             let _ = group.propose(end_holds(holder.nonce)).await;
         });
@@ -124,7 +129,11 @@ impl Reservations {
         let now_ms = group.command_timestamp().await;
         let account = request.contender.account;
         let keys = request.keys.clone();
-        propose_hold(group, HoldExpiry { holder: holder.nonce, keys, now_ms, account, advances: false }).await
+        propose_hold(
+            group,
+            HoldExpiry { holder: holder.nonce, keys, now_ms, account, ..HoldExpiry::default() },
+        )
+        .await
     }
 
     /// Returns the timestamp for a request of `holder` to `gid`, whose leader's timestamp is `now_ms`.
@@ -206,7 +215,7 @@ impl Reservations {
             let keys = request.keys.clone();
             propose_hold(
                 group,
-                HoldExpiry { holder: holder.nonce, keys, now_ms, account: 0, advances: true },
+                HoldExpiry { holder: holder.nonce, keys, now_ms, advances: true, ..HoldExpiry::default() },
             )
             .await;
         }
@@ -217,6 +226,17 @@ impl Reservations {
         if let Some(lease) = self.table.lock().leases.get_mut(&holder) {
             lease.expires_at = lease.expires_at.max(expires_at);
         }
+    }
+}
+
+async fn renew_holds(group: &Group<ShardKv>, holder: Holder) {
+    if group.machine().cluster_version() >= THIRD {
+        let now_ms = group.command_timestamp().await;
+        propose_hold(
+            group,
+            HoldExpiry { holder: holder.nonce, now_ms, renews: true, ..HoldExpiry::default() },
+        )
+        .await;
     }
 }
 
