@@ -4,7 +4,7 @@
 
 set -euo pipefail
 workspace=$(realpath "$(dirname "${BASH_SOURCE[0]}")/..")
-readonly CRATES=(flotilla-{types,tls,env,messages,proto,client})
+readonly CRATES=(flotilla-{types,tls,resources,env,messages,proto,client})
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use flotilla_env::duration::TTL_DAYS_MAX;
-pub(crate) use flotilla_env::duration::parse_with_unit;
+use flotilla_proto::duration::TTL_DAYS_MAX;
+pub(crate) use flotilla_proto::duration::parse_with_unit;
 pub use flotilla_proto::format::duration as format;
 
 const SECONDS_PER_DAY: u64 = 24 * 3600;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use flotilla_client::{ClientError, Lock, LockOptions};
-use flotilla_env::platform;
+use flotilla_resources::platform;
 use futures::stream::{self, Stream, StreamExt};
 use rustix::process::{Pid, Signal, kill_process_group, setsid};
 use tokio::process::{Child, Command};

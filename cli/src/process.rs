@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use flotilla_env::platform;
+use flotilla_resources::platform;
 use rustix::process::{Pid, Signal};
 
 /// The process of a node.

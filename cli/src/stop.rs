@@ -41,7 +41,7 @@ impl ShutdownSignals {
     /// # Errors
     /// Fails if the signal handler cannot be installed.
     pub fn with_hangup(self) -> Result<Self> {
-        if flotilla_env::platform::is_hangup_ignored() {
+        if flotilla_resources::platform::is_hangup_ignored() {
             return Ok(self);
         }
         let hangup = signal(SignalKind::hangup()).context("cannot listen for signals")?;

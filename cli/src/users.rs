@@ -13,7 +13,7 @@ use flotilla_client::access::{
     Change, Grant, NewUser, Permission, ROOT, Role, TokenRecord, User, UserRole, UserState, UserToken,
     hash_token, token_id,
 };
-use flotilla_env::duration::format_time;
+use flotilla_proto::duration::format_time;
 use serde_json::{Map, Value, json};
 
 use crate::table::{self, table};

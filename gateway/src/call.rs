@@ -3,8 +3,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use flotilla_env::resource::Permit;
 use flotilla_proto::kv_v1::Holder;
+use flotilla_resources::resource::Permit;
 use flotilla_server::auth::Caller;
 use flotilla_server::quota::{ClientQuota, MemoryPermit, Work};
 use futures::FutureExt;

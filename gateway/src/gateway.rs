@@ -6,11 +6,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_client::{Admin, Client, ClientError, ClientOptions, TopologyView};
-use flotilla_env::memory::Share;
 use flotilla_env::net::ConnectionClass;
 use flotilla_env::{Environment, Spawner};
 use flotilla_proto::ctrl_v1::Fence;
 use flotilla_reserver::{ClientLeaders, Reserver};
+use flotilla_resources::memory::Share;
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::RequestMetrics;
 use flotilla_server::quota::NodeQuota;

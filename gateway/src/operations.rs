@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use flotilla_client::{Client, ClientError, Code, ErrorKind, Op, ReadResult, Reply};
-use flotilla_env::blocking::{blocking_if, poll_blocking_if};
 use flotilla_env::failpoints::failpoint;
-use flotilla_env::memory::Share;
 use flotilla_env::progress;
-use flotilla_env::resource::Permit;
 use flotilla_proto::kv_v1::Txn;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::v1;
+use flotilla_resources::blocking::{blocking_if, poll_blocking_if};
+use flotilla_resources::memory::Share;
+use flotilla_resources::resource::Permit;
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::{ReadPath, Work};
 use flotilla_types::keys::{RESERVED_MESSAGE, is_reserved};

@@ -1,6 +1,6 @@
 //! Translates the requests of `flotilla.v1` into the operations of a shard group, and their replies back.
 
-use flotilla_env::duration::{TTL_DAYS_MAX, TTL_MS_MAX};
+use flotilla_proto::duration::{TTL_DAYS_MAX, TTL_MS_MAX};
 use flotilla_proto::kv_v1::op::{Expected, Kind};
 use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{self as kv, Code, Op, Reply};

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Client, ScanRange, WatchCursor, WatchEventKind, WatchItem, WatchOptions};
-use flotilla_env::resource::{Exhausted, Permit};
 use flotilla_proto::v1;
 use flotilla_proto::v1::event::Kind;
+use flotilla_resources::resource::{Exhausted, Permit};
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::{CLIENT_WATCHES_MAX, MemoryPermit, NODE_WATCHES_MAX};
 use flotilla_types::keys::{RESERVED_MESSAGE, is_reserved};

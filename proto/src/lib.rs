@@ -25,6 +25,7 @@
 
 mod codec;
 pub mod cursor;
+pub mod duration;
 pub mod format;
 pub mod identity;
 pub mod relay;

@@ -86,8 +86,8 @@ pub use error::{LeaderInfo, MembershipError, ProposeError, ReadError, StoreError
 pub use files::{
     DirEntry, File, FileLock, FileSystem, FileSystemSpace, OpenMode, OsFileSystem, write_durably,
 };
-use flotilla_env::blocking;
-pub use flotilla_env::blocking::blocking;
+use flotilla_resources::blocking;
+pub use flotilla_resources::blocking::blocking;
 pub use group::disk_space::Growth;
 pub use group::force::ForcedMembership;
 pub use group::members::{LEADER_LAG_MAX, Members};

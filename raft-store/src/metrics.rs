@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use flotilla_env::histogram::Histogram;
+use flotilla_resources::histogram::Histogram;
 
 use crate::log::latency::RecentWrites;
 

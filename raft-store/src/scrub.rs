@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use flotilla_env::RateLimiter;
+use flotilla_resources::RateLimiter;
 use flotilla_types::{EngineError, StateMachine};
 
 use crate::blocking::blocking;

@@ -53,7 +53,7 @@ impl StoreBuilder<C, LogStore, RaftStateMachineImpl, (TempDir, Arc<Store>)> for 
         replica.allows_gaps = self.allows_gaps;
         let log = Arc::new(log.expect("log"));
         let log_store = LogStore { log: log.clone(), replica_for_invariants: None };
-        let memory = store.memory().pool(flotilla_env::memory::Share::Applies).clone();
+        let memory = store.memory().pool(flotilla_resources::memory::Share::Applies).clone();
         Ok(((dir, store), log_store, RaftStateMachineImpl { replica: Arc::new(replica), log, memory }))
     }
 }

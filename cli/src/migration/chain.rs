@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use flotilla_dump::Manifest;
-use flotilla_env::duration::format_time_millis;
 use flotilla_objstore::{ChainReport, ObjstoreError, RestorableRange, Target, VerifyDepth};
+use flotilla_proto::duration::format_time_millis;
 use serde_json::{Value, json};
 
 use super::target::{self, TargetArgs, to_exit_error};

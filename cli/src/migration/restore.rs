@@ -9,7 +9,7 @@ use anyhow::Result;
 use flotilla_admin::FailedCall;
 use flotilla_client::rpc::with_timeout;
 use flotilla_cloud_migration::RestorePhase;
-use flotilla_env::duration::format_time_millis;
+use flotilla_proto::duration::format_time_millis;
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use flotilla_env::duration::format_time;
+use flotilla_proto::duration::format_time;
 use flotilla_proto::migration_v1::{BackupSchedule, GetBackupsRequest, PreflightRequest, SetScheduleRequest};
 use serde_json::json;
 

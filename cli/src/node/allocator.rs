@@ -10,8 +10,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use flotilla_env::memory::{MemoryBudget, Pressure};
-use flotilla_env::platform;
+use flotilla_resources::memory::{MemoryBudget, Pressure};
+use flotilla_resources::platform;
 
 /// The fastest growth that is expected. The memory is measured again before that could reach the limit.
 const GROWTH_BYTES_PER_MS: usize = 4 * 1024 * 1024;

@@ -3,9 +3,9 @@
 use std::process::Command;
 
 use anyhow::Result;
-use flotilla_env::memory::LIMIT_BYTES_MIN;
-use flotilla_env::platform;
 use flotilla_node::{NodeSettings, budgets};
+use flotilla_resources::memory::LIMIT_BYTES_MIN;
+use flotilla_resources::platform;
 use rustix::process::{Resource, getrlimit};
 
 use crate::exit;

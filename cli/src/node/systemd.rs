@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-use flotilla_env::platform;
+use flotilla_resources::platform;
 
 /// Completes `systemctl start`, if the node runs in a unit with `Type=notify`.
 ///

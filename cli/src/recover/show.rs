@@ -1,8 +1,8 @@
 //! Formats recovery plans and records, for `flotilla recover` and `flotilla status`.
 
-use flotilla_env::duration::format_time;
 use flotilla_node::recovery::Plan;
 use flotilla_proto::ctrl_v1::{RecoveredGroup, Recovery, RecoveryAction, ShardLosses};
+use flotilla_proto::duration::format_time;
 use flotilla_proto::format::{group as group_name, recovery_phase};
 use serde_json::{Value, json};
 

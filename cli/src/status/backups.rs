@@ -1,6 +1,6 @@
 //! The part of `flotilla status` about backups: the last good one, the schedule and the running job.
 
-use flotilla_env::duration::format_time;
+use flotilla_proto::duration::format_time;
 use flotilla_proto::format::millis as format_span;
 use flotilla_proto::migration_v1::{BackupRecord, GetBackupsResponse, Job};
 use serde_json::{Value, json};

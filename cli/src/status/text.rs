@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use flotilla_admin::health::{
     ActiveMove, ClusterView, GroupHealth, Health, ProbedNode, Problem, ProblemKind,
 };
-use flotilla_env::duration::format_time;
 use flotilla_proto::ctrl_v1::{GetSchedulerStatusResponse, GroupState};
+use flotilla_proto::duration::format_time;
 use flotilla_proto::format;
 use flotilla_proto::kv_v1::{DiskStatus, MoveProgress, ScrubStatus};
 

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use flotilla_env::memory::Share;
 use flotilla_node::{NodeSettings, budgets};
+use flotilla_resources::memory::Share;
 
 use crate::{EXIT_FAILURE, assert_fails};
 

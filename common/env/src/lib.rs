@@ -11,39 +11,25 @@
 //! * [`tls`] encrypts and authenticates the connections over TCP.
 //! * [`failpoints`] lets the simulator force rare behaviour and count the code paths that a run covers.
 //! * [`pausable_process`] lets the simulator pause all tasks of one simulated process.
-//! * [`blocking`] keeps slow work from delaying the other tasks of a worker thread.
-//! * [`memory`] divides a node's memory limit into shares.
-//! * [`resource`] divides those shares, and a node's other capacities, among users and connections.
-//! * [`histogram`] counts latencies for the metrics.
-//! * [`platform`] holds the calls that only Linux supports, and their fallbacks.
 //! * [`rng`] is the seeded random number generator of the test harnesses.
-//!
-//! The crate also holds three helpers that nodes and clients share: [`Backoff`], [`RateLimiter`] and
-//! [`leader::find_leader`].
+//! * [`Backoff`] takes the jitter of retries from the environment's randomness.
 
 mod backoff;
-pub mod blocking;
 pub mod connections;
 mod credentials;
 pub mod dns;
-pub mod duration;
 pub mod failpoints;
-pub mod histogram;
 pub mod keepalive;
-pub mod leader;
-pub mod memory;
 pub mod net;
 pub mod pausable_process;
-pub mod platform;
 pub mod progress;
-mod rate_limiter;
-pub mod resource;
 pub mod rng;
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use flotilla_resources::memory::MemoryBudget;
 pub use flotilla_tls as tls;
 use futures::future::BoxFuture;
 use rand::RngCore;
@@ -54,10 +40,8 @@ pub use crate::backoff::Backoff;
 use crate::credentials::TokenNetwork;
 pub use crate::credentials::{Credentials, InvalidToken, Token};
 use crate::failpoints::Failpoints;
-use crate::memory::MemoryBudget;
 use crate::net::{Network, TcpNetwork};
 use crate::pausable_process::Process;
-pub use crate::rate_limiter::RateLimiter;
 pub use crate::rng::Rng;
 use crate::tls::Tls;
 

@@ -45,12 +45,12 @@ impl Process {
 
     /// Returns the resident memory of the real process. A simulated one has none, so that runs repeat.
     pub fn resident_bytes(self) -> Option<u64> {
-        if self.0.is_some() { None } else { crate::platform::resident_bytes() }
+        if self.0.is_some() { None } else { flotilla_resources::platform::resident_bytes() }
     }
 
     /// Returns the CPU time of the real process in seconds. A simulated one has none, so that runs repeat.
     pub fn cpu_seconds(self) -> Option<f64> {
-        if self.0.is_some() { None } else { crate::platform::cpu_seconds() }
+        if self.0.is_some() { None } else { flotilla_resources::platform::cpu_seconds() }
     }
 
     /// Spawns a task that belongs to this process.

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use flotilla_env::histogram::{BOUNDS, BUCKETS};
 use flotilla_proto::monitor_v1::TrafficSample;
+use flotilla_resources::histogram::{BOUNDS, BUCKETS};
 use serde::Serialize;
 
 /// The time between two samples of a node, and between two points of the series.

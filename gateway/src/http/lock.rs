@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use flotilla_env::duration::parse_with_unit;
+use flotilla_proto::duration::parse_with_unit;
 use flotilla_proto::v1;
 use http::StatusCode;
 use serde_json::json;

@@ -150,7 +150,7 @@ async fn handle(
 mod tests {
     use std::time::Duration;
 
-    use flotilla_env::duration::parse_with_unit;
+    use flotilla_proto::duration::parse_with_unit;
     use http::header::IF_MATCH;
     use http::{HeaderMap, HeaderValue};
     use proptest::strategy::{Strategy, ValueTree};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
-use flotilla_env::duration::{TTL_MS_MAX, parse_with_unit};
+use flotilla_proto::duration::{TTL_MS_MAX, parse_with_unit};
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::MemoryPermit;
 use flotilla_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use flotilla_node_data::error::NodeError;
+use flotilla_node_base::error::NodeError;
 use flotilla_node_data::identity_check::Callers;
 use flotilla_node_data::{NodeContext, checked_service};
 use flotilla_proto::freeze_v1::freeze_service_server::FreezeServiceServer;

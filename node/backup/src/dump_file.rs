@@ -3,13 +3,13 @@
 use std::io;
 use std::sync::Arc;
 
+use flotilla_backup_rows::{WriteRowsError, write_rows};
 use flotilla_cloud_migration::file::{DumpFile, FileMeta};
 use flotilla_cloud_migration::job::Job;
 use flotilla_dump::{Codec, DumpWriter, FORMAT, FileHeader, Position, ShardMetadata};
-use flotilla_env::RateLimiter;
-use flotilla_node_data::backup_rows::{WriteRowsError, write_rows};
 use flotilla_objstore::{BackupKey, EncryptingWriter, with_cpu_permit};
 use flotilla_raft_store::{DiskPressure, DiskSpace, ExportCheckpoint, File as DiskFile, OpenMode};
+use flotilla_resources::RateLimiter;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::export::ShardExportInfo;
 use flotilla_types::ShardId;

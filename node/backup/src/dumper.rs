@@ -8,12 +8,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_backup_rows::split_shard;
 use flotilla_cloud_migration::command::FilePlan;
 use flotilla_cloud_migration::file::{DumpFile, FileMeta};
 use flotilla_cloud_migration::job::{Job, JobFreeze};
 use flotilla_cloud_migration::limits::FILES_MAX;
-use flotilla_node_data::backup_rows::split_shard;
-use flotilla_node_data::error::error_chain;
+use flotilla_node_base::error::error_chain;
 use flotilla_objstore::{BackupKey, with_cpu_permit};
 use flotilla_raft_store::{ExportCheckpoint, Group, Role};
 use flotilla_shardkv::ShardKv;

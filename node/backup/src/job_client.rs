@@ -10,8 +10,8 @@ use flotilla_client::rpc::RpcClient;
 use flotilla_cloud_migration::{
     Command, DumpFile, GetBackupsRequest, GetBackupsResponse, Job, JobState, RestoreRecord, UploadedPart,
 };
-use flotilla_node_data::controller::client::{ControllerClient, NotServed};
-use flotilla_node_data::controller::topology::Topology;
+use flotilla_node_base::controller::client::{ControllerClient, NotServed};
+use flotilla_node_base::controller::topology::Topology;
 use flotilla_node_data::replica::Replicas;
 use flotilla_proto::migration_v1::{
     CancelRequest, ChangeCode, ChangeResponse, CheckDirectoryRequest, CheckDirectoryResponse, FilesRequest,

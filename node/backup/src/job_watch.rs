@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::{Job, JobState};
+use flotilla_node_base::controller::job_cache::{JobCache, JobsSnapshot};
+use flotilla_node_base::controller::topology::update_interval;
 use flotilla_node_data::NodeContext;
-use flotilla_node_data::controller::job_cache::{JobCache, JobsSnapshot};
-use flotilla_node_data::controller::topology::update_interval;
 use flotilla_proto::migration_v1::{JobVersion, ListRequest, ListResponse};
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flotilla_cloud_migration::{Job, JobFailure, JobOptions, JobState, JobTarget};
 use flotilla_env::Environment;
-use flotilla_node_data::controller::topology::Topology;
+use flotilla_node_base::controller::topology::Topology;
 use flotilla_node_data::shard_move::{MoveKey, MoveTracker, STEP_DELETING};
 use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
 use flotilla_proto::migration_v1::{GetWorkerStatusResponse, HostedGroup, PreflightCheck, PreflightResponse};

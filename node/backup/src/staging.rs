@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use flotilla_cloud_migration::job::Job;
-use flotilla_env::RateLimiter;
 use flotilla_objstore::{LocalFile, LocalFiles};
 use flotilla_raft_store::{Disk, ExportCheckpoint, File, FileSystem, OpenMode, blocking};
+use flotilla_resources::RateLimiter;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::GroupId;
 use parking_lot::Mutex;

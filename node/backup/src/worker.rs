@@ -11,7 +11,7 @@ use flotilla_cloud_migration::command::{CompensationDone, FileDumped, FilesPlann
 use flotilla_cloud_migration::{
     Command, CompensationKind, DumpFile, FileStage, FreezeUntil, Job, JobFailure, JobState, limits, tasks,
 };
-use flotilla_node_data::controller::job_cache::JobsSnapshot;
+use flotilla_node_base::controller::job_cache::JobsSnapshot;
 use flotilla_objstore::ObjstoreError;
 use flotilla_proto::migration_v1::ChangeCode;
 use flotilla_types::GroupId;

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use flotilla_node_backup::BackupContext;
-use flotilla_node_data::error::NodeError;
+use flotilla_node_base::error::NodeError;
 use flotilla_node_data::identity_check::Callers;
 use flotilla_node_data::replica::manager::ControllerTask;
 use flotilla_node_data::{NodeContext, checked_service};

@@ -3,6 +3,14 @@
 use std::sync::Arc;
 
 use flotilla_env::Environment;
+use flotilla_node_base::controller::bootstrap_id::BootstrapNetwork;
+use flotilla_node_base::controller::client::ControllerClient;
+use flotilla_node_base::controller::job_cache::JobCache;
+use flotilla_node_base::controller::topology::Topology;
+use flotilla_node_base::error::NodeError;
+use flotilla_node_base::limits;
+use flotilla_node_base::links::Links;
+use flotilla_node_base::options::{NodeIdentity, NodeOptions};
 use flotilla_proto::kv_v1::NodeSetup;
 use flotilla_raft_store::{RaftServer, Store};
 use flotilla_server::auth::{Access, Enforcement};
@@ -12,26 +20,19 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::controller::bootstrap_id::BootstrapNetwork;
-use crate::controller::client::ControllerClient;
-use crate::controller::job_cache::JobCache;
-use crate::controller::topology::Topology;
+use crate::clock;
 use crate::disk::DiskUpkeep;
-use crate::error::NodeError;
 use crate::kv::command_handler::CommandHandler;
 use crate::kv::expiry::ExpiryPacer;
 use crate::kv::lock_waiters::LockWaiters;
 use crate::kv::txn::Transactions;
 use crate::kv::watch::{Watches, end_lapsed_feeds};
-use crate::links::Links;
 use crate::load::{CpuUsage, LoadTracker, report_loads};
-use crate::options::{NodeIdentity, NodeOptions};
 use crate::replica::comparison::Comparison;
 use crate::replica::group_client::GroupClient;
 use crate::replica::manager::{ControllerTask, ReplicaManager};
 use crate::replica::{Replicas, recheck, watcher};
 use crate::shard_move::{MoveLimits, ShardMoves};
-use crate::{clock, limits};
 
 /// The components of one node. Each service and task holds it in an `Arc`.
 ///

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 
 use flotilla_env::connections::{ADDRESS_METADATA, NODE_METADATA, misdirected};
+use flotilla_node_base::controller::topology::Topology;
+use flotilla_node_base::options::NodeIdentity;
 use flotilla_proto::identity::{
     BOOTSTRAP_METADATA, CLUSTER_METADATA, PROTOCOL_METADATA, Rejection, check_protocol, format_bootstrap_id,
     other_bootstrap_status,
@@ -14,8 +16,6 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 
 use crate::NodeContext;
-use crate::controller::topology::Topology;
-use crate::options::NodeIdentity;
 
 /// Puts a generated gRPC server behind the node's [`IdentityCheck`], and limits its messages to `$bytes_max`.
 #[macro_export]

@@ -5,7 +5,7 @@
 //!   clients ---------> kv -----> replica (Group<M>) <--------------------- Raft
 //!                                   |     ^
 //!                        actions()  v     |  propose(resolve(outcome))
-//!                                 reconciler --> shard_move --> the controller, other groups
+//!                                 reconciler ---> actions ----> the controller, other groups
 //!                                   ^
 //!                    topology (config, registry) <-- watch <-- the controller
 //! ```
@@ -24,30 +24,23 @@
 //! |---|---|
 //! | [`kv`] | clients' reads, writes, transactions and watches |
 //! | [`replica`] | opens and removes replicas, changes Raft membership, runs the reconciler |
+//! | `actions` | executes the actions of a shard group's leader |
 //! | [`shard_move`] | moves shards between groups |
-//! | [`controller`] | the client of the controller, and the caches of its state |
 //! | [`disk`] | watches the free space, reclaims the space of deleted data, scrubs, detects stalls |
 //! | [`status`] | the node's status and readiness |
 //! | [`load`] | measures the load and the busiest keys of each shard, and the CPU use |
-//! | [`links`] | finds broken links to other nodes, and relays calls around them |
-//! | [`backup_rows`] | the loops over rows of backups and restores, which must be optimised |
 //! | `clock` | reports clock jumps and resets the shards' time |
 //!
 //! The services and tasks of all node crates share one [`NodeContext`].
 
-pub mod backup_rows;
+mod actions;
 mod clock;
 pub mod code_probe;
 mod context;
-pub mod controller;
 pub mod disk;
-pub mod error;
 pub mod identity_check;
 pub mod kv;
-pub mod limits;
-pub mod links;
 pub mod load;
-pub mod options;
 pub mod replica;
 pub mod shard_move;
 pub mod status;

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use flotilla_env::memory::Share;
 use flotilla_node_data::NodeContext;
 use flotilla_node_data::replica::HostedReplica;
+use flotilla_resources::memory::Share;
 
 use super::page::{Page, label};
 

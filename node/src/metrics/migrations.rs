@@ -4,7 +4,7 @@ use std::fmt;
 
 use flotilla_cloud_migration::{Backups, Job, JobState};
 use flotilla_node_backup::MigrationCounters;
-use flotilla_node_data::controller::job_cache::JobsSnapshot;
+use flotilla_node_base::controller::job_cache::JobsSnapshot;
 
 use super::Sources;
 use super::page::{Page, label, load, ms_to_seconds};

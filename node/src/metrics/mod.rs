@@ -23,11 +23,11 @@ mod watches;
 use std::fmt;
 use std::sync::Arc;
 
-use flotilla_env::histogram::HistogramSnapshot;
 use flotilla_gateway::GatewayMetrics;
 use flotilla_node_backup::MigrationMetrics;
 use flotilla_node_data::NodeContext;
 use flotilla_redis::RedisMetrics;
+use flotilla_resources::histogram::HistogramSnapshot;
 use flotilla_server::metrics::{Operation, Outcome, RequestMetrics};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use flotilla_env::platform;
+use flotilla_resources::platform;
 
 use super::page::Page;
 

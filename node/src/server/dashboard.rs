@@ -7,12 +7,12 @@ use std::time::Duration;
 use flotilla_admin::health::ClusterView;
 use flotilla_cloud_migration::view::JobView;
 use flotilla_dashboard::{HISTORY, Host, SAMPLE_INTERVAL};
-use flotilla_env::histogram::HistogramSnapshot;
 use flotilla_node_data::NodeContext;
 use flotilla_node_data::status::redact;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_proto::monitor_v1::TrafficSample;
 use flotilla_raft_store::Store;
+use flotilla_resources::histogram::HistogramSnapshot;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 

@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use flotilla_gateway::{Gateway, KvService};
 use flotilla_node_backup::BackupContext;
+use flotilla_node_base::error::NodeError;
 use flotilla_node_control::ControlPlane;
-use flotilla_node_data::error::NodeError;
 use flotilla_node_data::identity_check::Callers;
 use flotilla_node_data::kv::command_handler::CommandHandler;
 use flotilla_node_data::kv::service::KvHandler;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use flotilla_node_base::options::NodeOptions;
 use flotilla_node_data::NodeContext;
-use flotilla_node_data::options::NodeOptions;
 use flotilla_proto::monitor_v1::monitor_service_server::MonitorService;
 use flotilla_proto::monitor_v1::{
     GetActivityRequest, GetActivityResponse, GetDiagnosticsRequest, GetDiagnosticsResponse,

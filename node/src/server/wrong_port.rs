@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use flotilla_env::connections::{ADDRESS_METADATA, misdirected};
-use flotilla_node_data::options::NodeIdentity;
+use flotilla_node_base::options::NodeIdentity;
 use flotilla_proto::identity::{FROM_NODE_METADATA, PROTOCOL_METADATA, wrong_port_status};
 use futures::future::{Either, ready};
 use tonic::service::Routes;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use flotilla_env::failpoints::Failpoints;
-use flotilla_env::memory::Share;
-use flotilla_env::resource::Resource;
 use flotilla_env::{Environment, Spawner};
+use flotilla_resources::memory::Share;
+use flotilla_resources::resource::Resource;
 use flotilla_types::StateMachine;
 use futures::future::BoxFuture;
 use openraft::ConfigError;

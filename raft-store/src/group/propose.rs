@@ -16,11 +16,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::blocking::{blocking, blocking_if};
 use flotilla_env::failpoints::{Failpoints, failpoint};
-use flotilla_env::memory::Share;
-use flotilla_env::resource::{Permit, Resource};
 use flotilla_proto::raft_v1 as pb;
+use flotilla_resources::blocking::{blocking, blocking_if};
+use flotilla_resources::memory::Share;
+use flotilla_resources::resource::{Permit, Resource};
 use flotilla_types::limits::{COMMAND_BYTES_MAX, LARGE_COMMAND_BYTES_MAX};
 use flotilla_types::shares::UNMETERED;
 use flotilla_types::{StateMachine, Wire};

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use flotilla_env::blocking::blocking_if;
 use flotilla_env::failpoints::Failpoints;
 use flotilla_proto::raft_v1 as pb;
+use flotilla_resources::blocking::blocking_if;
 use flotilla_types::WriteOp;
 use flotilla_types::mutants::{self, Mutant};
 use parking_lot::Mutex;

@@ -283,7 +283,7 @@ fn write_file(path: &Path, bytes: &[u8], fsync: bool) -> io::Result<()> {
 /// Writes a file with direct I/O, which costs less CPU than filling the page cache. Does not fsync it.
 fn write_direct(path: &Path, bytes: &[u8]) -> io::Result<File> {
     let mut file = File::create(path)?;
-    flotilla_env::platform::enable_direct_io(&file)?;
+    flotilla_resources::platform::enable_direct_io(&file)?;
     let mut buffer: Vec<u8> = Vec::with_capacity(bytes.len().min(WRITE_BYTES_MAX) + 2 * SECTOR_BYTES);
     let begin = buffer.as_ptr().addr().wrapping_neg() % SECTOR_BYTES;
     for chunk in bytes.chunks(WRITE_BYTES_MAX) {

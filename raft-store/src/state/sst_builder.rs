@@ -4,7 +4,7 @@
 use std::{fs, io};
 
 use bytes::Bytes;
-use flotilla_env::platform::ScratchFile;
+use flotilla_resources::platform::ScratchFile;
 use flotilla_types::EngineError;
 use flotilla_types::engine::KvPair;
 use rocksdb::SstFileWriter;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use flotilla_env::resource::{Permit, Resource};
+use flotilla_resources::resource::{Permit, Resource};
 use flotilla_types::shares::UNMETERED;
 use futures::future::OptionFuture;
 use futures::{Stream, StreamExt};

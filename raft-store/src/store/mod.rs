@@ -21,8 +21,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::memory::MemoryBudget;
-use flotilla_env::{Clock, Environment, RateLimiter};
+use flotilla_env::{Clock, Environment};
+use flotilla_resources::RateLimiter;
+use flotilla_resources::memory::MemoryBudget;
 use flotilla_types::{ClusterId, DiskId, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;

@@ -49,7 +49,7 @@ use crate::ids::{Peer, ReplicaId};
 use crate::log::replica_log::ReplicaLog;
 use crate::raft_types::{C, LogId, Vote};
 use crate::state::snapshot::SnapshotHandle;
-use flotilla_env::RateLimiter;
+use flotilla_resources::RateLimiter;
 
 /// The maximum size of a Raft message. It must fit a full log entry plus the largest command and framing
 /// overhead.

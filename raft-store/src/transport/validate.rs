@@ -5,8 +5,8 @@
 //! not make Raft Byzantine fault tolerant: a member can still send valid entries that no client asked for.
 
 use flotilla_env::Clock;
-use flotilla_env::blocking::blocking_if;
 use flotilla_proto::raft_v1 as pb;
+use flotilla_resources::blocking::blocking_if;
 use openraft::raft::AppendEntriesRequest;
 
 use crate::convert::MalformedError;

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use flotilla_env::Environment;
-use flotilla_env::memory::MemoryBudget;
 use flotilla_raft_store::test_machine::{PUT, TestKv, command, incompressible_bytes};
 use flotilla_raft_store::{
     DataEngine, Disk, Group, GroupLimits, GroupOptions, ProposeError, ReplicaId, RocksDisk, RocksOptions,
     Store, StoreOptions,
 };
+use flotilla_resources::memory::MemoryBudget;
 use flotilla_types::{GroupId, NodeId, WriteBatch};
 use futures::FutureExt;
 

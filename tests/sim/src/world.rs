@@ -247,7 +247,7 @@ impl World {
         Environment {
             clock: Arc::new(SimClock::new(self.trace.started(), offset, 0)),
             random: Arc::new(self.rng.fork("client session", number).fork("at", now_ns)),
-            memory: flotilla_env::memory::MemoryBudget::default(),
+            memory: flotilla_resources::memory::MemoryBudget::default(),
             backup_dirs: Arc::default(),
             backup_credentials_dir: None,
             tls: None,
@@ -496,7 +496,7 @@ impl World {
         let env = Environment {
             clock: clock.clone(),
             random: Arc::new(self.rng.fork("node", id).fork("life", incarnation)),
-            memory: flotilla_env::memory::MemoryBudget::default(),
+            memory: flotilla_resources::memory::MemoryBudget::default(),
             backup_dirs: Arc::default(),
             backup_credentials_dir: None,
             tls: None,

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_env::RateLimiter;
+use flotilla_resources::RateLimiter;
 
 use super::events::UploadEvents;
 use super::file_system::{LocalFile, run_blocking};

@@ -49,7 +49,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::ObjstoreError;
 use crate::target::Target;
-use flotilla_env::RateLimiter;
+use flotilla_resources::RateLimiter;
 
 pub(crate) use body::{CHUNK_BYTES, PACER, Pacer};
 use concurrency::ConcurrencyLimit;

@@ -16,13 +16,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_client::{Code, Op, Reply};
-use flotilla_env::blocking::poll_blocking_if;
-use flotilla_env::memory::Share;
 use flotilla_env::pausable_process::Process;
-use flotilla_env::resource::Resource;
 use flotilla_gateway::{Call, Error, Gateway, Memory, Reason, TIMEOUT_DEFAULT};
 use flotilla_proto::kv_v1::Txn;
 use flotilla_proto::kv_v1::op::Kind;
+use flotilla_resources::blocking::poll_blocking_if;
+use flotilla_resources::memory::Share;
+use flotilla_resources::resource::Resource;
 use flotilla_server::quota::SCRIPT_THREADS;
 use flotilla_types::keys::split_database;
 use flotilla_types::limits::{TXN_OPS_MAX, TxnLimits};

@@ -31,9 +31,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Code, Reply};
-use flotilla_env::blocking::{blocking_if, poll_blocking_if};
 use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
 use flotilla_proto::kv_v1::op::{Get, Kind};
+use flotilla_resources::blocking::{blocking_if, poll_blocking_if};
 use flotilla_server::quota::{ClientQuota, MemoryPermit};
 use flotilla_types::limits::TXN_OPS_MAX;
 use futures::future::try_join_all;

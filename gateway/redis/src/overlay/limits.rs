@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use flotilla_env::memory::Share;
 use flotilla_gateway::{Error, Gateway, Reason};
+use flotilla_resources::memory::Share;
 use flotilla_server::quota::SCRIPT_THREADS;
 use flotilla_types::limits::TxnLimits;
 

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::mem::{replace, take};
 
 use bytes::Bytes;
-use flotilla_env::resource::{Permit, Resource};
+use flotilla_resources::resource::{Permit, Resource};
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::shares::UNMETERED;
 use parking_lot::Mutex;

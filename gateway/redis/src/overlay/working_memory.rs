@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
-use flotilla_env::resource::{Permit, Resource};
 use flotilla_gateway::{Error, Reason};
+use flotilla_resources::resource::{Permit, Resource};
 use flotilla_types::shares::Account;
 use tokio::time::{Instant, timeout, timeout_at};
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::pausable_process::Process;
-use flotilla_env::platform;
 use flotilla_gateway::{Call, Error, Reason};
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
+use flotilla_resources::platform;
 use tokio::time::Instant;
 
 use super::keyspace::{EXAMINED_KEYS_MAX, count_databases};

@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::mem::replace;
 use std::sync::Arc;
 
-use flotilla_env::blocking::blocking_if;
+use flotilla_resources::blocking::blocking_if;
 
 use super::dispatch::{ReplyForm, Step};
 use super::metrics::Timer;

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 
 use bytes::Bytes;
 use flotilla_env::Environment;
-use flotilla_env::memory::{LIMIT_BYTES_DEFAULT, MemoryBudget};
+use flotilla_resources::memory::{LIMIT_BYTES_DEFAULT, MemoryBudget};
 use flotilla_server::quota::ClientQuota;
 use tokio::runtime::{Builder, Runtime};
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::Environment;
-use flotilla_env::memory::MemoryBudget;
 use flotilla_gateway::{Call, Reason, TIMEOUT_DEFAULT};
+use flotilla_resources::memory::MemoryBudget;
 use flotilla_server::auth::Caller;
 use flotilla_types::limits::TXN_KEYS_MAX;
 use futures::future::join_all;

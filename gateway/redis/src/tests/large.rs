@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Code, Reply};
-use flotilla_env::memory::{LIMIT_BYTES_DEFAULT, LIMIT_BYTES_MIN};
 use flotilla_gateway::TIMEOUT_DEFAULT;
 use flotilla_proto::kv_v1::RefusalCause;
+use flotilla_resources::memory::{LIMIT_BYTES_DEFAULT, LIMIT_BYTES_MIN};
 use flotilla_server::quota::NodeQuota;
 use flotilla_types::cluster_version::SECOND;
 use futures::future::join_all;

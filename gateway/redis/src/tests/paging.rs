@@ -4,9 +4,9 @@ use std::mem::take;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_env::resource::Resource;
 use flotilla_proto::kv_v1::Compare;
 use flotilla_proto::kv_v1::txn::Condition;
+use flotilla_resources::resource::Resource;
 use flotilla_types::keys::{RESERVED_MESSAGE, split_database};
 use futures::future::join_all;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use flotilla_env::memory::{LIMIT_BYTES_MIN, MemoryBudget, Share};
-use flotilla_env::resource::Resource;
 use flotilla_gateway::Reason;
+use flotilla_resources::memory::{LIMIT_BYTES_MIN, MemoryBudget, Share};
+use flotilla_resources::resource::Resource;
 use flotilla_types::shares::UNMETERED;
 
 use super::{Client, call};

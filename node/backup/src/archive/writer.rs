@@ -10,11 +10,11 @@ use bytes::Bytes;
 use flotilla_cloud_migration::{CounterRange, Job, JobTarget, WriteIncrementRequest, WriteIncrementResponse};
 use flotilla_dump::{IncrementObject, ShardRows};
 use flotilla_env::Environment;
-use flotilla_env::memory::Share;
-use flotilla_env::resource::{Permit, Resource};
 use flotilla_node_data::replica::{HostedReplica, Replicas};
 use flotilla_objstore::{ObjstoreError, Target, WriteMode};
 use flotilla_proto::kv_v1::{Code, Reply, Row};
+use flotilla_resources::memory::Share;
+use flotilla_resources::resource::{Permit, Resource};
 use flotilla_shardkv::ChangedRows;
 use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::shares::UNMETERED;
@@ -215,7 +215,7 @@ impl Packer {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_env::memory::{MemoryBudget, Pressure};
+    use flotilla_resources::memory::{MemoryBudget, Pressure};
 
     use super::*;
 

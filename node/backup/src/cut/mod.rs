@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use flotilla_node_data::controller::topology::Topology;
+use flotilla_node_base::controller::topology::Topology;
 use flotilla_node_data::replica::Replicas;
 use flotilla_node_data::replica::group_client::GroupClient;
 use flotilla_node_data::replica::reconciler::ActionError;

@@ -11,9 +11,9 @@ use flotilla_cloud_migration::{
     JobFailure, RestoreOutcome, RestorePhase, RestoreRecord, Standby, StandbyBase,
 };
 use flotilla_dump::{Base, Point};
-use flotilla_env::duration::format_time_millis;
 use flotilla_objstore::{ChainReport, ObjstoreError, RequestOptions, Target};
 use flotilla_proto::ctrl_v1::AccessRules;
+use flotilla_proto::duration::format_time_millis;
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;

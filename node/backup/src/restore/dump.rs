@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_backup_rows::FileBatcher;
 use flotilla_cloud_migration::RestorePhase;
 use flotilla_dump::{FileHasher, Manifest, Sums};
-use flotilla_node_data::backup_rows::FileBatcher;
 use flotilla_node_data::replica::reconciler::ActionError;
 use flotilla_objstore::{ObjstoreError, RequestOptions, Target};
 use flotilla_proto::restore_v1::step_request::Step;

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_backup_rows::{FileBatcher, decode_batch, propose};
 use flotilla_dump::ManifestFile;
-use flotilla_env::memory::Share;
-use flotilla_node_data::backup_rows::{FileBatcher, decode_batch, propose};
 use flotilla_node_data::replica::reconciler::ActionError;
 use flotilla_objstore::{DumpItem, Target};
 use flotilla_proto::kv_v1::Code;
 use flotilla_proto::restore_v1::step_request::Step;
 use flotilla_proto::restore_v1::{FileShard, StepRequest, StepResponse};
 use flotilla_raft_store::Group;
+use flotilla_resources::memory::Share;
 use flotilla_shardkv::export::overlapping_shards;
 use flotilla_types::shares::UNMETERED;
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId};

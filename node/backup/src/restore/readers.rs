@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use flotilla_backup_rows::FileBatcher;
 use flotilla_dump::ManifestFile;
 use flotilla_env::progress;
-use flotilla_node_data::backup_rows::FileBatcher;
-use flotilla_node_data::limits::restore_files;
+use flotilla_node_base::limits::restore_files;
 use flotilla_node_data::replica::reconciler::ActionError;
 use flotilla_proto::restore_v1::{KeepAlive, ReadFileRequest, RunRequest};
 use flotilla_types::limits::{KEY_BYTES_MAX, SHARDS_MAX};

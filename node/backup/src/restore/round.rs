@@ -1,12 +1,12 @@
 //! Stages increments in the groups and applies them. `shardkv/src/standby.rs` describes the protocol.
 
+use flotilla_backup_rows::{RoundBatcher, encode_follow};
 use flotilla_dump::Point;
-use flotilla_env::memory::Share;
-use flotilla_env::resource::{Permit, Resource};
-use flotilla_node_data::backup_rows::{RoundBatcher, encode_follow};
-use flotilla_node_data::limits::restore_files;
+use flotilla_node_base::limits::restore_files;
 use flotilla_objstore::Target;
 use flotilla_proto::restore_v1::step_request::Step;
+use flotilla_resources::memory::Share;
+use flotilla_resources::resource::{Permit, Resource};
 use flotilla_shardkv::api::restore::{FollowRestore, FollowStep};
 use flotilla_types::GroupId;
 use flotilla_types::shares::UNMETERED;
@@ -116,7 +116,7 @@ fn acquire_objects(pool: &Resource, count_max: usize) -> Vec<Permit> {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_env::memory::{MemoryBudget, Pressure};
+    use flotilla_resources::memory::{MemoryBudget, Pressure};
 
     use super::*;
 

@@ -3,10 +3,10 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use flotilla_node_data::backup_rows::{checksum_rows, decode_batch, decode_follow, propose};
-use flotilla_node_data::error::error_chain;
+use flotilla_backup_rows::{checksum_rows, decode_batch, decode_follow, propose};
+use flotilla_node_base::error::error_chain;
+use flotilla_node_base::limits::restore_files;
 use flotilla_node_data::kv::reply::read_refusal;
-use flotilla_node_data::limits::restore_files;
 use flotilla_proto::kv_v1::{Code, Command, Reply, command};
 use flotilla_proto::restore_v1::restore_service_server::RestoreService;
 use flotilla_proto::restore_v1::step_request::Step;

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_node_data::controller::topology::TopologySnapshot;
+use flotilla_node_base::controller::topology::TopologySnapshot;
 use flotilla_proto::ctrl_v1::{
     AdminResponse, ChangeAccessResponse, Code, GetAccessResponse, Registry, RegistryDelta,
     WatchTopologyRequest, WatchTopologyResponse,

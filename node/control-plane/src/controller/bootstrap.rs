@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::rng::mix;
+use flotilla_node_base::controller::bootstrap_id::PinError;
+use flotilla_node_base::controller::bootstrap_id::initial_replicas;
+use flotilla_node_base::options::NodeIdentity;
 use flotilla_node_data::NodeContext;
-use flotilla_node_data::controller::bootstrap_id::PinError;
-use flotilla_node_data::controller::bootstrap_id::initial_replicas;
-use flotilla_node_data::options::NodeIdentity;
 use flotilla_proto::bootstrap_v1::bootstrap_service_server::BootstrapService;
 use flotilla_proto::bootstrap_v1::{
     AcceptPlanRequest, AcceptPlanResponse, IdentifyRequest, IdentifyResponse, InitRequest, InitResponse,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_node_data::controller::topology::Topology;
+use flotilla_node_base::controller::topology::Topology;
 use flotilla_node_data::replica::Replicas;
 use flotilla_proto::ctrl_v1::{GroupState, Registry};
 use flotilla_proto::format;

@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use flotilla_env::connections::is_misdirected;
+use flotilla_node_base::controller::topology::TopologySnapshot;
+use flotilla_node_base::error::NodeError;
 use flotilla_node_data::BACKOFF;
 use flotilla_node_data::NodeContext;
-use flotilla_node_data::controller::topology::TopologySnapshot;
-use flotilla_node_data::error::NodeError;
 use flotilla_proto::ctrl_v1::{Code, NodeRecord, Register, Registry};
 use flotilla_proto::identity::is_other_bootstrap;
 use tokio::time::{Instant, sleep};

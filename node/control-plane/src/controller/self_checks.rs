@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_node_base::error::NodeError;
 use flotilla_node_data::NodeContext;
-use flotilla_node_data::error::NodeError;
 use flotilla_proto::bootstrap_v1::IdentifyResponse;
 use flotilla_proto::ctrl_v1::{QueryRequest, WatchConfigRequest};
 use flotilla_proto::identity::Rejection;

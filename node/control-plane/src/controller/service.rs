@@ -6,8 +6,8 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use flotilla_node_base::controller::signed::Signed;
 use flotilla_node_data::NodeContext;
-use flotilla_node_data::controller::signed::Signed;
 use flotilla_node_data::status::redact;
 use flotilla_node_data::status::role_name;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerService;

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::failpoints::failpoint;
+use flotilla_node_base::controller::topology::Topology;
+use flotilla_node_base::controller::topology::update_interval;
 use flotilla_node_data::NodeContext;
-use flotilla_node_data::controller::topology::Topology;
-use flotilla_node_data::controller::topology::update_interval;
 use flotilla_proto::ctrl_v1::WatchTopologyRequest;
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;

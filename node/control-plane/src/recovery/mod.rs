@@ -51,5 +51,5 @@ pub enum RecoveryError {
     Denied(String),
     /// The survivor's data directory cannot be opened.
     #[error(transparent)]
-    Node(#[from] flotilla_node_data::error::NodeError),
+    Node(#[from] flotilla_node_base::error::NodeError),
 }

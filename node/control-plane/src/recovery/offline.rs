@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Environment;
-use flotilla_node_data::controller::topology::{Topology, check_cluster_version};
-use flotilla_node_data::error::NodeError;
+use flotilla_node_base::controller::topology::{Topology, check_cluster_version};
+use flotilla_node_base::error::NodeError;
 use flotilla_raft_store::{
     Disk, ForcedMembership, Group, GroupOptions, LogWriterMode, Peer, ReplicaId, RocksDisk, RocksOptions,
     Store, StoreOptions,

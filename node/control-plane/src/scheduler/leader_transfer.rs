@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use flotilla_env::leader::{FailedAttempt, find_leader};
+use flotilla_node_base::leader::{FailedAttempt, find_leader};
 use flotilla_node_data::replica::{HostedReplica, Replicas};
 use flotilla_proto::ctrl_v1::{
     Code, GroupRecord, GroupState, Registry, Response, TransferLeaderRequest, TransferLocalLeaderRequest,

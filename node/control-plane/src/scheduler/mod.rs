@@ -40,7 +40,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::{Job, JobState, tasks};
-use flotilla_node_data::options::NodeSettings;
+use flotilla_node_base::options::NodeSettings;
 use flotilla_node_data::{NodeContext, code_probe};
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusResponse, GroupRecord, Registry, get_scheduler_status_response,

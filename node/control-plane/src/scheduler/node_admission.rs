@@ -5,7 +5,7 @@
 //! of the process that answers at an address. The second needs no waiting, so a new leader refuses a
 //! duplicate at once, and a node that was wiped and restarted at its old address rejoins at once.
 
-use flotilla_node_data::controller::client::ControllerClient;
+use flotilla_node_base::controller::client::ControllerClient;
 use flotilla_proto::bootstrap_v1::IdentifyResponse;
 use flotilla_proto::ctrl_v1::{Code, GroupState, NodeRecord, Register, Registry, RemoveNode, Replica};
 use flotilla_proto::format;

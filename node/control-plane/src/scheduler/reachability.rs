@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_node_data::controller::client::ControllerClient;
+use flotilla_node_base::controller::client::ControllerClient;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, NodeRecord, Registry};
 use futures::future::join_all;
 

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use flotilla_env::Spawner;
 use flotilla_env::failpoints::{Failpoints, failpoint};
+use flotilla_node_base::options::NodeSettings;
 use flotilla_proto::kv_v1::{Code, CompactResponse, DiskStatus, Op, Reply, ShardPhase, Txn};
 use flotilla_raft_store::{
     DiskPressure, Group, Growth, LogCompaction, ReplicaId, Store, StoreError, blocking,
@@ -37,7 +38,6 @@ use tonic::Status;
 use tracing::warn;
 
 use self::scrub::Scrub;
-use crate::options::NodeSettings;
 use crate::replica::{HostedReplica, Replicas};
 
 /// How often the free space is measured.

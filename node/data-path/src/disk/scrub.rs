@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_node_base::options::NodeSettings;
 use flotilla_proto::kv_v1::ScrubStatus;
 use flotilla_raft_store::{DiskPressure, Scrubber, Store, StoreError};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error};
 
-use crate::options::NodeSettings;
 use crate::replica::{HostedReplica, Replicas};
 
 /// The longest wait for the first pass, and for the pass after a failed one. A node that restarts often would

@@ -1,9 +1,9 @@
 //! Decides which writes of a batch are proposed. The others are refused without a Raft round trip.
 
-use flotilla_env::resource::Permit;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Command, Reply, ShardPhase, command};
 use flotilla_raft_store::Group;
+use flotilla_resources::resource::Permit;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{LockMode, Query, QueryResult};
 use flotilla_types::shares::UNMETERED;

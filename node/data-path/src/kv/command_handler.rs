@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::memory::Share;
 use flotilla_proto::kv_v1::command::Write;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Holder, IdempotencyKey, Op, Reply, WriteId};
 use flotilla_raft_store::Group;
+use flotilla_resources::memory::Share;
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::{Operation, Outcome};
 use flotilla_server::quota::ClientQuota;

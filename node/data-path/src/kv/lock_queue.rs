@@ -20,13 +20,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::failpoints::Failpoints;
-use flotilla_env::histogram::{Histogram, HistogramSnapshot};
-use flotilla_env::memory::{MemoryBudget, Share};
 use flotilla_env::progress;
-use flotilla_env::resource::{Permit, Resource};
 use flotilla_proto::kv_v1::txn::{AttemptId, IntentId, LockConflict, Prepare};
 use flotilla_proto::kv_v1::{Code, Delete, RefusalCause, Reply, Txn, op};
 use flotilla_raft_store::Group;
+use flotilla_resources::histogram::{Histogram, HistogramSnapshot};
+use flotilla_resources::memory::{MemoryBudget, Share};
+use flotilla_resources::resource::{Permit, Resource};
 use flotilla_shardkv::ShardKv;
 use flotilla_types::ShardId;
 use flotilla_types::shares::Account;

@@ -23,14 +23,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::memory::Share;
-use flotilla_env::resource::Permit;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{
     Code, CommandRequest, Get, LOCK_HOLDER_BYTES_MAX, LOCK_POLL_TIME_MAX, Op, PollLockRequest,
     PollLockResponse, Reply,
 };
 use flotilla_raft_store::Group;
+use flotilla_resources::memory::Share;
+use flotilla_resources::resource::Permit;
 use flotilla_server::auth::Permission;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{LockMode, Query, QueryResult};

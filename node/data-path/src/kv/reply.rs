@@ -1,12 +1,12 @@
 //! Converts the results of proposals and reads into the `Reply` that a client or another group receives.
 
+use flotilla_node_base::controller::topology::Topology;
 use flotilla_proto::kv_v1::{Code, Command, Hint, Reply, command};
 use flotilla_raft_store::{Group, LeaderInfo, ProposeError, ReadError};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::Response;
 use flotilla_types::GroupId;
 
-use crate::controller::topology::Topology;
 use crate::replica::Replicas;
 use crate::replica::quorum::no_quorum_message;
 

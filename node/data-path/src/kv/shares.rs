@@ -1,12 +1,12 @@
-//! The users' [shares](flotilla_env::resource) of the memory pools of commands.
+//! The users' [shares](flotilla_resources::resource) of the memory pools of commands.
 //!
 //! The gateway names the account in each request, so a user has the same share whether it calls a leader
 //! directly or through any number of gateways.
 
-use flotilla_env::memory::{MemoryBudget, Share};
-use flotilla_env::resource::{Exhausted, Permit, Resource};
 use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_raft_store::GroupLimits;
+use flotilla_resources::memory::{MemoryBudget, Share};
+use flotilla_resources::resource::{Exhausted, Permit, Resource};
 use flotilla_types::limits::COMMAND_BYTES_MAX;
 use flotilla_types::shares::{Account, UNMETERED};
 

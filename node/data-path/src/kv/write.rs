@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_env::blocking::poll_blocking_if;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, Reply, TaggedReply};
+use flotilla_resources::blocking::poll_blocking_if;
 use flotilla_types::GroupId;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use flotilla_env::pausable_process::Process;
-use flotilla_env::platform;
+use flotilla_resources::platform;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

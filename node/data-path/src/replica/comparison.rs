@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::RateLimiter;
 use flotilla_proto::kv_v1::{DigestMismatch, DigestSlice, GetDigestRequest, GetDigestResponse};
 use flotilla_raft_store::{RaftState, ReplicaId, Slice, StoreError};
+use flotilla_resources::RateLimiter;
 use flotilla_shardctrler as ctrler;
 use flotilla_shardkv::api as kv;
 use flotilla_types::{GroupId, MemberId, NodeId};

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use flotilla_client::rpc::{RpcClient, RpcFuture};
 use flotilla_env::failpoints::failpoint;
-use flotilla_env::leader::{FailedAttempt, find_leader};
 use flotilla_env::net::ConnectionClass;
 use flotilla_env::{Environment, progress};
+use flotilla_node_base::controller::topology::Topology;
+use flotilla_node_base::leader::{FailedAttempt, find_leader};
 use flotilla_proto::kv_v1::{
     Code, Consistency, DeleteShardsDataResponse, GetShardsDataRequest, GetShardsDataResponse, Hint,
     ScanRequest,
@@ -23,7 +24,6 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use crate::controller::topology::Topology;
 use crate::replica::reconciler::ActionError;
 
 /// The initial timeout of an RPC to one replica. It has to cover a Raft commit, but no slow transfer.

@@ -15,12 +15,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use flotilla_env::memory::Share;
+use flotilla_node_base::controller::bootstrap_id::initial_replicas;
+use flotilla_node_base::controller::topology::TopologySnapshot;
+use flotilla_node_base::error::error_chain;
+use flotilla_node_base::limits;
+use flotilla_node_base::options::NodeSettings;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, RecoveryPhase, Replica};
 use flotilla_raft_store::{
     DiskPressure, ForcedMembership, Group, GroupLimits, GroupOptions, Peer, RaftTimings, ReplicaId,
     StoreError, is_out_of_space,
 };
+use flotilla_resources::memory::Share;
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardkv::api::recovery::{Pause, RecoveryStep, StepKind};
 use flotilla_shardkv::{ShardKv, api as kv};
@@ -32,13 +37,8 @@ use tracing::{Instrument, error, info, info_span, warn};
 use super::reconciler::{ActionError, ActionExecutor, reconcile};
 use super::{HostedReplica, ReplicaError, RunningReplica, membership};
 use crate::NodeContext;
-use crate::controller::bootstrap_id::initial_replicas;
-use crate::controller::topology::TopologySnapshot;
-use crate::error::error_chain;
+use crate::actions::ShardKvExecutor;
 use crate::kv::command_handler::CommandHandler;
-use crate::limits;
-use crate::options::NodeSettings;
-use crate::shard_move::ShardKvExecutor;
 
 /// How often replicas that have stopped or failed to open are retried while the topology does not change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::failpoints::failpoint;
+use flotilla_node_base::controller::client::ControllerClient;
+use flotilla_node_base::controller::topology::Topology;
 use flotilla_proto::ctrl_v1::{Code, FinishReplicaChange, GroupRecord, Report};
 use flotilla_raft_store::{Group, Members, MembershipError, Peer, Role};
 use flotilla_types::{GroupId, MemberId, StateMachine};
@@ -18,8 +20,6 @@ use tracing::{debug, info, warn};
 
 use super::manager::to_members;
 use crate::NodeContext;
-use crate::controller::client::ControllerClient;
-use crate::controller::topology::Topology;
 
 /// How often the leader checks a membership that differs from the registry, and so retries a failed change.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -59,7 +59,7 @@ pub struct ReplicaError {
 impl From<&StoreError> for ReplicaError {
     fn from(error: &StoreError) -> Self {
         Self {
-            reason: crate::error::error_chain(error),
+            reason: flotilla_node_base::error::error_chain(error),
             diverged: matches!(error, StoreError::Diverged(_)),
             corrupt: matches!(error, StoreError::Corrupt { .. }),
         }

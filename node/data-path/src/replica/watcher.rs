@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_node_base::links::LinkMonitor;
 use flotilla_proto::ctrl_v1::GroupState;
 use flotilla_proto::format;
 use flotilla_raft_store::{Group, ReplicaId, Role};
@@ -18,7 +19,6 @@ use tracing::{info, warn};
 use super::HostedReplica;
 use super::quorum::no_quorum_message;
 use crate::NodeContext;
-use crate::links::LinkMonitor;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(600);
 /// How long a quorum must be missing before that is logged. An ordinary failover takes less.

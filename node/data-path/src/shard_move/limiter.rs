@@ -12,15 +12,15 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::RateLimiter;
+use flotilla_node_base::controller::topology::Topology;
 use flotilla_proto::kv_v1::{TransferCursor, TransferPhase};
+use flotilla_resources::RateLimiter;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use super::MoveKey;
 use super::duty_cycle::ClientTraffic;
-use crate::controller::topology::Topology;
 
 /// The size of a chunk of data rows in the base phase while there is client traffic. Writes to the target
 /// group queue behind each chunk in the Raft log, so this trades their tail latency against the speed of the

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   target group's leader                               source group
-//!   executor -> target ---- GetShardsData ------------> source   (reads a chunk; seals the shard at the end)
+//!   actions --> target ---- GetShardsData ------------> source   (reads a chunk; seals the shard at the end)
 //!               target ---- DeleteShardsData ---------> source   (deletes the shard)
 //! ```
 //!
@@ -27,7 +27,6 @@
 //! cursor in the group's replicated state.
 
 mod duty_cycle;
-mod executor;
 mod handoff;
 mod limiter;
 mod prefetch;
@@ -36,14 +35,13 @@ pub(crate) mod source;
 mod target;
 mod write_throttle;
 
-pub(crate) use executor::ShardKvExecutor;
 pub use handoff::Handoffs;
 pub use limiter::{MoveLimiter, MoveLimits};
 pub use progress::{MoveKey, MoveTracker, STEP_DELETING};
-use target::MoveTarget;
+pub(crate) use target::MoveTarget;
 pub use write_throttle::WriteThrottle;
 
-use crate::controller::topology::Topology;
+use flotilla_node_base::controller::topology::Topology;
 
 /// The state that all shard moves on one node share. Cheap to clone.
 #[derive(Clone)]

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use flotilla_env::histogram::Histogram;
 use flotilla_proto::kv_v1::{Chunk, MoveProgress, ShardPhase, TransferPhase};
+use flotilla_resources::histogram::Histogram;
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::Instant;

@@ -99,7 +99,7 @@ impl MoveTarget {
 
     /// Fetches the chunk at `cursor` from group `from`. With `seal`, also asks the source to seal the shard,
     /// which it declines if too many changes remain.
-    pub(super) async fn pull(
+    pub(crate) async fn pull(
         &self,
         shard: ShardId,
         config: ConfigNum,
@@ -273,7 +273,7 @@ impl MoveTarget {
     ///
     /// Only a single move without client traffic is pipelined. Client writes should queue behind at most one
     /// chunk, and several moves saturate the disk without pipelining.
-    pub(super) fn pipelined_cursor(&self, chunk: &Chunk) -> Option<TransferCursor> {
+    pub(crate) fn pipelined_cursor(&self, chunk: &Chunk) -> Option<TransferCursor> {
         let cursor = next_base_cursor(chunk)?;
         let traffic = self.with_state(ShardId(chunk.shard), |state| state.duty_cycle.traffic());
         let is_alone = self.context.moves.limiter.slots_in_use() <= 1;
@@ -284,13 +284,13 @@ impl MoveTarget {
 
     /// Called when a chunk has been proposed. If it is the final one, lets the shard's writes queue behind
     /// it.
-    pub(super) fn begin_handoff(&self, shard: ShardId) -> Option<HandoffGuard> {
+    pub(crate) fn begin_handoff(&self, shard: ShardId) -> Option<HandoffGuard> {
         let is_final = self.pulls.lock().get(&shard).is_some_and(|state| state.has_final_chunk);
         is_final.then(|| self.context.moves.handoffs.begin(self.group.id().gid, shard))
     }
 
     /// Called when the outcome of [`Self::pull`] has been applied.
-    pub(super) fn chunk_committed(&self, shard: ShardId, config: ConfigNum) {
+    pub(crate) fn chunk_committed(&self, shard: ShardId, config: ConfigNum) {
         let key = self.key(shard, config);
         self.context.moves.progress.on_chunk_committed(key);
         if self.group.machine().phase(shard) != ShardPhase::Pulling {
@@ -302,7 +302,7 @@ impl MoveTarget {
     }
 
     /// Called when fetching or committing a chunk has failed.
-    pub(super) fn chunk_failed(&self, shard: ShardId, config: ConfigNum, failure: &ActionError) {
+    pub(crate) fn chunk_failed(&self, shard: ShardId, config: ConfigNum, failure: &ActionError) {
         let key = self.key(shard, config);
         drop(self.context.moves.limiter.take_slot(key));
         self.pulls.lock().remove(&shard);
@@ -310,7 +310,7 @@ impl MoveTarget {
     }
 
     /// Tells the source group `from` to delete a shard that has arrived.
-    pub(super) async fn delete_at_source(
+    pub(crate) async fn delete_at_source(
         &self,
         shard: ShardId,
         config: ConfigNum,
@@ -332,12 +332,12 @@ impl MoveTarget {
     }
 
     /// Called when the outcome of [`Self::delete_at_source`] has been applied.
-    pub(super) fn delete_committed(&self, shard: ShardId, config: ConfigNum) {
+    pub(crate) fn delete_committed(&self, shard: ShardId, config: ConfigNum) {
         self.context.moves.progress.on_deleted(self.key(shard, config));
     }
 
     /// Called when [`Self::delete_at_source`], or committing its outcome, has failed.
-    pub(super) fn delete_failed(
+    pub(crate) fn delete_failed(
         &self,
         shard: ShardId,
         config: ConfigNum,

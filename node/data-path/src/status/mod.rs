@@ -6,12 +6,12 @@ mod shares;
 
 use std::time::Duration;
 
-use flotilla_env::memory::Pressure;
 use flotilla_proto::kv_v1::{
     GetDigestResponse, GetStatusResponse, GroupStatus, ListLeadersResponse, MemberStatus, MoveProgress,
     ReplicaStatus, ShardPhase,
 };
 use flotilla_raft_store::{Group, ReplicaId, Role};
+use flotilla_resources::memory::Pressure;
 use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{ConfigNum, GroupId, ShardId, StateMachine};
 use tonic::Status;
@@ -27,7 +27,7 @@ impl NodeContext {
             memory_bytes: flotilla_env::pausable_process::Process::current().resident_bytes().unwrap_or(0),
             cpu_percent: self.cpu.percent(),
             busy_keys: self.loads.counters.busy_keys(),
-            budgets: crate::limits::by_name(&self.options.settings),
+            budgets: flotilla_node_base::limits::by_name(&self.options.settings),
             storage_bytes: self.store.recent_directory_bytes(),
             shares: self.share_usages(),
             oversized_requests: self.quota.oversized_requests(),

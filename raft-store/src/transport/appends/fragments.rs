@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_env::blocking::blocking_if;
 use flotilla_proto::raft_v1 as pb;
+use flotilla_resources::blocking::blocking_if;
 use flotilla_types::limits::{COMMAND_BYTES_MAX, LARGE_COMMAND_BYTES_MAX};
 use parking_lot::Mutex;
 use prost::Message;

@@ -29,7 +29,7 @@ use crate::raft_types::{C, Vote};
 use crate::state::snapshot::SnapshotHandle;
 use crate::transport::peer_client::{PeerClient, RaftClient, network_error, rpc_error};
 use crate::transport::window::Window;
-use flotilla_env::RateLimiter;
+use flotilla_resources::RateLimiter;
 
 const CHUNK_BYTES: u64 = 512 * 1024;
 /// The delay between the queries of an interrupted transfer.

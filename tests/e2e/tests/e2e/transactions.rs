@@ -10,12 +10,12 @@ use flotilla_e2e::cluster::wait::WAIT_TIMEOUT;
 use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard, secure};
 use flotilla_e2e::raw_requests::{command, get, put, write_id};
 use flotilla_env::Environment;
-use flotilla_env::memory::LIMIT_BYTES_MIN;
 use flotilla_proto::ctrl_v1::access::{Grant, Permission};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{
     Code, CommandRequest, CommandStreamRequest, Consistency, Reply, ScanRequest, TaggedCommand,
 };
+use flotilla_resources::memory::LIMIT_BYTES_MIN;
 use flotilla_types::limits::{TXN_OPS_MAX, VALUE_BYTES_MAX};
 use futures::TryStreamExt;
 use futures::future::join_all;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use flotilla_client::{GroupId, Ops, ScanRange, ShardId, WatchOptions};
-use flotilla_env::memory::LIMIT_BYTES_MIN;
 use flotilla_node::code_probe;
 use flotilla_proto::kv_v1::ShardPhase;
 use flotilla_proto::restore_v1::RunRequest;
+use flotilla_resources::memory::LIMIT_BYTES_MIN;
 use flotilla_sim::host::Crash;
 use flotilla_sim::migration_workload::{MigrationWorkload, url};
 use flotilla_sim::upgrade::FIRST_RELEASE;

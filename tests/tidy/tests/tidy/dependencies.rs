@@ -15,46 +15,51 @@ use crate::repo::{members, read, root};
 const PRODUCT: &[(&str, &str)] = &[
     ("types", ""),
     ("tls", ""),
-    ("env", "types tls"),
+    ("resources", "types"),
+    ("env", "types tls resources"),
     ("messages", "types"),
     ("shardkv", "types messages"),
     ("cloud-migration", "types messages"),
     ("shardctrler", "types messages cloud-migration"),
     ("dump", "types messages"),
-    ("objstore", "env dump"),
+    ("objstore", "resources env dump"),
     // These three depend only on message types, so a change to a state machine does not rebuild them.
     ("proto", "types messages"),
-    ("raft-store", "types env proto"),
-    ("client", "types env proto"),
-    ("admin", "types env proto client"),
-    ("reserver", "types env proto client"),
-    ("server", "types env proto"),
-    ("gateway", "types env proto server client reserver"),
-    ("redis", "types env proto server client gateway"),
-    ("dashboard", "types env proto server client admin gateway redis"),
+    ("raft-store", "types resources env proto"),
+    ("client", "types resources env proto"),
+    ("admin", "types resources env proto client"),
+    ("reserver", "types resources env proto client"),
+    ("server", "types resources env proto"),
+    ("gateway", "types resources env proto server client reserver"),
+    ("redis", "types resources env proto server client gateway"),
+    ("dashboard", "types resources env proto server client admin gateway redis"),
+    ("node-base", "types resources env proto server client raft-store shardkv shardctrler cloud-migration"),
     (
         "node-data",
-        "types env proto server client reserver raft-store shardkv shardctrler cloud-migration dump",
+        "types resources env proto server client raft-store shardkv shardctrler cloud-migration reserver \
+         node-base",
     ),
+    ("backup-rows", "types proto raft-store shardkv cloud-migration dump node-data"),
     (
         "node-backup",
-        "types env proto server client raft-store shardkv shardctrler cloud-migration dump objstore node-data",
+        "types resources env proto server client raft-store shardkv shardctrler cloud-migration dump objstore \
+         node-base node-data backup-rows",
     ),
     (
         "node-control",
-        "types env proto server client raft-store shardkv shardctrler cloud-migration node-data node-backup",
+        "types resources env proto server client raft-store shardkv shardctrler cloud-migration node-base \
+         node-data node-backup",
     ),
     (
         "node",
-        "types env proto server client admin gateway redis dashboard raft-store shardkv shardctrler \
-         cloud-migration dump objstore node-data node-backup node-control",
+        "types resources env proto server client admin gateway redis dashboard raft-store shardkv shardctrler \
+         cloud-migration dump objstore node-base node-data node-backup node-control",
     ),
-    ("cli", "types env proto client admin node cloud-migration dump objstore"),
+    ("cli", "types resources env proto client admin node cloud-migration dump objstore"),
 ];
 
 /// The top-level folders that hold crates. Each may use only those after it.
-const FOLDERS: &str =
-    "examples tests cli node gateway client raft-store shardkv shardctrler cloud-migration proto common";
+const FOLDERS: &str = "examples tests cli node gateway server client raft-store shardkv shardctrler cloud-migration proto common";
 
 /// The pure crates, which must not use clocks, randomness or I/O.
 const PURE: [&str; 6] = ["types", "messages", "shardkv", "shardctrler", "cloud-migration", "dump"];

@@ -2,7 +2,7 @@
 
 use crate::repo::{files, read, relative_path, root};
 
-const PLATFORM_MODULE: &str = "common/env/src/platform/";
+const PLATFORM_MODULE: &str = "common/resources/src/platform/";
 /// Parts of the names and paths that exist only on Linux, or that select an operating system.
 const LINUX_ONLY: &str = "\"/proc \"proc/ \"/sys/ /dev/shm procfs os::linux target_os memfd pidfd prctl \
                           eventfd inotify epoll fadvise sync_file_range OFlags::DIRECT OFlags::TMPFILE \

@@ -32,11 +32,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::memory::Share;
 use flotilla_env::pausable_process::Process;
-use flotilla_env::resource::Resource;
 use flotilla_env::{Environment, Random};
 use flotilla_gateway::Error;
+use flotilla_resources::memory::Share;
+use flotilla_resources::resource::Resource;
 use flotilla_server::auth::Caller;
 use flotilla_types::shares::{Account, UNMETERED};
 use parking_lot::Mutex;

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
-use flotilla_env::blocking::blocking_if;
 use flotilla_gateway::{Call, Error, Reason};
 use flotilla_proto::redis_v1::{Batch, Command, Outcome, Window};
+use flotilla_resources::blocking::blocking_if;
 use flotilla_server::quota::ClientQuota;
 use flotilla_types::keys::DATABASES;
 

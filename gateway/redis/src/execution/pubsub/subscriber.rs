@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Waker;
 
 use bytes::Bytes;
-use flotilla_env::memory::Share;
-use flotilla_env::resource::{Permit, Resource};
 use flotilla_gateway::Gateway;
 use flotilla_proto::redis_v1::{Namespace, Publication};
+use flotilla_resources::memory::Share;
+use flotilla_resources::resource::{Permit, Resource};
 use flotilla_server::auth::Caller;
 use flotilla_types::shares::UNMETERED;
 use futures::task::AtomicWaker;

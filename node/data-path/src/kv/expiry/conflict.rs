@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use flotilla_env::blocking::poll_blocking_if;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{LockMode, Query, QueryResult, Reply, Txn};
+use flotilla_resources::blocking::poll_blocking_if;
 use flotilla_shardkv::is_expiry_conflict;
 use flotilla_types::shard_of_key;
 use tokio::time::Instant;

@@ -34,9 +34,9 @@ mod waiter;
 use std::sync::Arc;
 
 use flotilla_env::Spawner;
-use flotilla_env::memory::{MemoryBudget, Share};
-use flotilla_env::resource::Permit;
 use flotilla_proto::kv_v1::{Code, Reply, ReserveRequest};
+use flotilla_resources::memory::{MemoryBudget, Share};
+use flotilla_resources::resource::Permit;
 use flotilla_types::keys::has_prefix;
 use flotilla_types::shares::Account;
 use parking_lot::Mutex;

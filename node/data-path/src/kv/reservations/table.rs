@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::memory::MemoryBudget;
-use flotilla_env::resource::Permit;
 use flotilla_proto::kv_v1::{Holder, Reply, ReserveRequest};
+use flotilla_resources::memory::MemoryBudget;
+use flotilla_resources::resource::Permit;
 use flotilla_types::GroupId;
 use flotilla_types::shares::Account;
 use tokio::time::{Instant, timeout_at};

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::Spawner;
-use flotilla_env::memory::{MemoryBudget, Share};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Contender, Delete, Holder, Op, ReserveRequest};
+use flotilla_resources::memory::{MemoryBudget, Share};
 use flotilla_types::GroupId;
 use flotilla_types::shares::Account;
 use tokio::time::{Instant, sleep};

@@ -15,12 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Backoff;
-use flotilla_env::blocking::poll_blocking_if;
 use flotilla_env::failpoints::failpoint;
-use flotilla_env::resource::{Permit, Resource};
 use flotilla_proto::kv_v1::command::{self, TxnResult};
 use flotilla_proto::kv_v1::txn::{AttemptId, Commit, Evaluation, IntentId, PrepareVote};
 use flotilla_proto::kv_v1::{Code, Query, QueryResult, Reply, Txn, op};
+use flotilla_resources::blocking::poll_blocking_if;
+use flotilla_resources::resource::{Permit, Resource};
 use flotilla_shardkv::coordinator::{Coordinator, Effect, Event};
 use flotilla_shardkv::{ShardKv, build_commit, is_expiry_conflict, validate_txn};
 use flotilla_types::limits::COMMAND_BYTES_MAX;

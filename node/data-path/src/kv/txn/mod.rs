@@ -30,11 +30,11 @@ use std::time::Duration;
 
 use flotilla_env::Environment;
 use flotilla_env::failpoints::failpoint;
-use flotilla_env::histogram::HistogramSnapshot;
-use flotilla_env::memory::Share;
-use flotilla_env::resource::Resource;
 use flotilla_proto::kv_v1::txn::{AttemptId, Verdict};
 use flotilla_proto::kv_v1::{Code, Reply, TxnStepResult};
+use flotilla_resources::histogram::HistogramSnapshot;
+use flotilla_resources::memory::Share;
+use flotilla_resources::resource::Resource;
 use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::{ClusterId, GroupId};
 use parking_lot::Mutex;

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_env::blocking::poll_blocking_if;
 use flotilla_env::failpoints::failpoint;
 use flotilla_proto::kv_v1::command::{self, TxnResult};
 use flotilla_proto::kv_v1::txn::{Finish, Inquire, Prepare, PrepareVote, ReadVote, Verdict};
@@ -11,6 +10,7 @@ use flotilla_proto::kv_v1::{
     Code, Command, Consistency, Contender, Holder, Op, Query, QueryResult, Reply, Txn, TxnStep, TxnStepResult,
 };
 use flotilla_raft_store::Group;
+use flotilla_resources::blocking::poll_blocking_if;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::cluster_version::SECOND;
 use flotilla_types::limits::{COMMAND_BYTES_MAX, TxnLimits};

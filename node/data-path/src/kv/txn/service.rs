@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::pin::pin;
 
-use flotilla_env::blocking::poll_blocking_if;
 use flotilla_proto::kv_v1::txn_service_server::TxnService;
 use flotilla_proto::kv_v1::{
     CommandResponse, LargeCommandRequest, TxnStep, TxnStepResult, TxnStepsRequest, TxnStepsResponse,
 };
+use flotilla_resources::blocking::poll_blocking_if;
 use flotilla_server::quota::MemoryPermit;
 use flotilla_types::limits::{COMMAND_BYTES_MAX, LARGE_COMMAND_BYTES_MAX, MESSAGE_COMMANDS_MAX};
 use futures::stream::{FuturesUnordered, StreamExt};

@@ -12,10 +12,10 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::memory::Share;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Op, PollKeyRequest, PollKeyResponse, Reply};
 use flotilla_raft_store::Group;
+use flotilla_resources::memory::Share;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{LockMode, Query, QueryResult};
 use flotilla_types::mutants::{self, Mutant};

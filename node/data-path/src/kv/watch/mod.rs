@@ -23,9 +23,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::memory::Share;
 use flotilla_proto::kv_v1::feed::{ChangesQuery, ShardChanges};
 use flotilla_proto::kv_v1::{ChangesRequest, ChangesResponse, Code, Reply};
+use flotilla_resources::memory::Share;
 use flotilla_server::auth::Permission;
 use flotilla_server::quota::Work;
 use flotilla_types::GroupId;

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use flotilla_client::rpc::{RpcClient, RpcFuture, with_timeout};
 use flotilla_env::Environment;
-use flotilla_env::leader::{FailedAttempt, find_leader};
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::bootstrap_v1::{AcceptPlanRequest, IdentifyRequest, IdentifyResponse, Plan};
 use flotilla_proto::ctrl_v1::access::AccessChange;
@@ -24,6 +23,7 @@ use tonic::{Status, Streaming};
 
 use crate::controller::signed::Signed;
 use crate::controller::topology::Topology;
+use crate::leader::{FailedAttempt, find_leader};
 
 /// The timeout of one RPC to one node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use flotilla_env::resource::{Exhausted, Permit, Resource};
+use flotilla_resources::resource::{Exhausted, Permit, Resource};
 use flotilla_types::shares::{Account, ResourceKind, UNMETERED, Usage};
 use parking_lot::Mutex;
 use tonic::Code;
@@ -147,7 +147,7 @@ impl ClientQuota {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_env::memory::{LIMIT_BYTES_MIN, MemoryBudget, Share};
+    use flotilla_resources::memory::{LIMIT_BYTES_MIN, MemoryBudget, Share};
 
     use super::*;
 

@@ -3,10 +3,10 @@
 use std::ops::Deref;
 use std::time::Duration;
 
-use flotilla_env::histogram::{Histogram, HistogramSnapshot};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Op, Reply};
 use flotilla_proto::v1::ErrorReason as Reason;
+use flotilla_resources::histogram::{Histogram, HistogramSnapshot};
 use tokio::time::Instant;
 
 /// The duration from which a request is logged as slow.

@@ -290,7 +290,7 @@ impl NodeSettings {
         check("disk_stall_ms", s.disk_stall_ms, stall_ok, "must be at least 1s, or 0 to never exit")?;
         let memory = s.memory_limit_bytes;
         let cache = s.block_cache_bytes;
-        let memory_ok = memory == 0 || memory >= flotilla_env::memory::LIMIT_BYTES_MIN;
+        let memory_ok = memory == 0 || memory >= flotilla_resources::memory::LIMIT_BYTES_MIN;
         check("memory_limit_bytes", memory, memory_ok, "must be at least 256MiB, or 0 to detect it")?;
         let cache_ok = cache == 0 || cache >= 1024 * 1024;
         check("block_cache_bytes", cache, cache_ok, "must be at least 1MiB, or 0 to derive it")?;

@@ -26,7 +26,7 @@
 //! connection that reads large values at a high rate is told to wait for permits too
 //! ([`ClientQuota::reads_need_permit`]).
 //!
-//! **Users.** All connections of one user together have only its [share](flotilla_env::resource) of the
+//! **Users.** All connections of one user together have only its [share](flotilla_resources::resource) of the
 //! memory and of the permits.
 
 mod oversized;
@@ -40,9 +40,9 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::memory::{MemoryBudget, Pressure, Share};
-use flotilla_env::resource::{ConnectionCap, Exhausted, Permit, Resource};
 use flotilla_proto::kv_v1::Reply;
+use flotilla_resources::memory::{MemoryBudget, Pressure, Share};
+use flotilla_resources::resource::{ConnectionCap, Exhausted, Permit, Resource};
 use flotilla_types::GroupId;
 use flotilla_types::shares::{Account, Ledger, ResourceKind};
 use futures::task::AtomicWaker;
@@ -812,7 +812,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn open_calls_are_limited_but_every_connection_gets_a_few() {
-        let budget = MemoryBudget::new(flotilla_env::memory::LIMIT_BYTES_MIN);
+        let budget = MemoryBudget::new(flotilla_resources::memory::LIMIT_BYTES_MIN);
         let node = Arc::new(NodeQuota::new(&budget, Share::Connections));
         let open_all = |()| -> Vec<_> {
             let client = node.connect();
@@ -845,7 +845,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn critical_pressure_closes_the_largest_connections_first_and_spares_small_ones() {
-        let budget = MemoryBudget::new(flotilla_env::memory::LIMIT_BYTES_MIN);
+        let budget = MemoryBudget::new(flotilla_resources::memory::LIMIT_BYTES_MIN);
         let node = Arc::new(NodeQuota::new(&budget, Share::Connections));
         let clients = [(); 3].map(|()| node.connect_from("127.0.0.1:1".parse().ok()));
         let _idle_calls: Vec<_> = (0..1000).map(|_| clients[0].footprint()).collect();

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use flotilla_env::Spawner;
-use flotilla_env::resource::Permit;
+use flotilla_resources::resource::Permit;
 use flotilla_types::GroupId;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -85,7 +85,7 @@ mod tests {
     use std::pin::pin;
     use std::sync::Arc;
 
-    use flotilla_env::memory::{LIMIT_BYTES_MIN, MemoryBudget, Share};
+    use flotilla_resources::memory::{LIMIT_BYTES_MIN, MemoryBudget, Share};
 
     use super::*;
     use crate::quota::NodeQuota;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_env::memory::{LIMIT_BYTES_DEFAULT, MemoryBudget, Share};
+use flotilla_resources::memory::{LIMIT_BYTES_DEFAULT, MemoryBudget, Share};
 use flotilla_types::limits::COMMAND_BYTES_MAX;
 
 use crate::options::NodeSettings;

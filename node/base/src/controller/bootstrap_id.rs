@@ -131,8 +131,10 @@ fn decode(bytes: &[u8]) -> Option<Plan> {
 }
 
 /// A network that marks every gRPC call as a node's, Raft's included, and adds the node's bootstrap id.
-pub(crate) struct BootstrapNetwork {
+pub struct BootstrapNetwork {
+    /// The network that carries the calls.
     pub inner: Arc<dyn Network>,
+    /// The source of the id.
     pub bootstrap: PinnedBootstrap,
 }
 

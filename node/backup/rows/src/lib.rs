@@ -1,7 +1,7 @@
 //! The work that backups and restores do for each row.
 //!
-//! It is here because this crate is optimised and `flotilla-node-backup` is not. Generic code and the body of
-//! an `async fn` are compiled in the crate that uses them, so no public function here is either.
+//! It is a crate of its own so that it is optimised, unlike `flotilla-node-backup`. Generic code and the body
+//! of an `async fn` are compiled in the crate that uses them, so no public function here is either.
 
 mod export;
 mod file_batcher;
@@ -9,6 +9,7 @@ mod round_batcher;
 
 use bytes::Bytes;
 use flotilla_dump::ShardMetadata;
+use flotilla_node_data::kv::reply::applied_reply;
 use flotilla_proto::kv_v1::{Code, Command, Reply, ShardClock, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
@@ -21,8 +22,6 @@ use prost::Message;
 pub use export::{WriteRowsError, checksum_rows, split_shard, write_rows};
 pub use file_batcher::FileBatcher;
 pub use round_batcher::RoundBatcher;
-
-use crate::kv::reply::applied_reply;
 
 /// Decodes a batch of a [`FileBatcher`] into a command for the restore with id `restore`.
 ///
