@@ -22,7 +22,7 @@ fn defined_names(path: &Path, source: &str) -> BTreeSet<String> {
 
 /// Returns whether `word` is at least four words in snake case, as the names of tests are.
 fn is_long_name(word: &str) -> bool {
-    word.matches('_').count() >= 3 && !word.contains(char::is_uppercase)
+    word.split('_').filter(|part| !part.is_empty()).count() >= 4 && !word.contains(char::is_uppercase)
 }
 
 fn unknown_names<'a>(page: &'a str, defined: &BTreeSet<String>) -> Vec<&'a str> {
