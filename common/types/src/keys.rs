@@ -5,6 +5,7 @@
 //!   R 01 database(1) name                   a key of databases 1 to 15
 //!   R 02 slot(2) generation(16) page(8)     a page of a collection
 //!   R 03 slot(2) generation(16)             a garbage row: the pages of this generation await deletion
+//!   R 04 slot(2) id(16)                     a receipt, which has the replies of forwarded Redis commands
 //! ```
 //!
 //! `R` is eight 0xFF bytes, so reserved keys sort after all others. Only a node may name them. A name has the
@@ -34,6 +35,7 @@ const MARKER: &[u8] = &[0xff; 8];
 const DATABASE: u8 = 1;
 const PAGE: u8 = 2;
 const GARBAGE: u8 = 3;
+const RECEIPT: u8 = 4;
 
 /// Returns whether only a node may name `key`.
 pub fn is_reserved(key: &[u8]) -> bool {
@@ -92,6 +94,21 @@ pub fn page_key(slot: Slot, generation: u128, page: u64) -> Bytes {
         .into()
 }
 
+/// Returns whether `key` is that of a page.
+pub fn is_page(key: &[u8]) -> bool {
+    matches!(key.strip_prefix(MARKER), Some([PAGE, ..]))
+}
+
+/// Returns the key of a receipt in `slot`.
+pub fn receipt_key(slot: Slot, id: u128) -> Bytes {
+    [MARKER, &[RECEIPT], &slot.get().to_be_bytes(), &id.to_be_bytes()].concat().into()
+}
+
+/// Returns whether `key` is that of a receipt.
+pub fn is_receipt(key: &[u8]) -> bool {
+    matches!(key.strip_prefix(MARKER), Some([RECEIPT, ..]))
+}
+
 /// Returns the key of the garbage row of a generation.
 pub fn garbage_key(slot: Slot, generation: u128) -> Bytes {
     [MARKER, &[GARBAGE], &slot.get().to_be_bytes(), &generation.to_be_bytes()].concat().into()
@@ -130,7 +147,7 @@ mod tests {
                 assert_eq!((slot_of_key(&key), is_reserved(&key)), (slot, database != 0));
             }
             let generation = generation_of(b"{not a hashtag}!");
-            for key in [page_key(slot, generation, 7), garbage_key(slot, generation)] {
+            for key in [page_key(slot, generation, 7), garbage_key(slot, generation), receipt_key(slot, 7)] {
                 assert_eq!((slot_of_key(&key), is_hidden(&key)), (slot, true));
             }
         }

@@ -178,6 +178,9 @@ mutants! {
     StalePage = "stale-page",
     /// The pages of a deleted collection are not collected.
     PagesLeak = "pages-leak",
+    /// A forwarded Redis command has no receipt. If its home is silent, the sender closes the client's
+    /// connection, and the home may still commit the command.
+    ForwardWithoutId = "forward-without-id",
 }
 
 impl Mutant {

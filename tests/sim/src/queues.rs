@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::keys::{GENERATION_BYTES, split_database};
+use flotilla_types::keys::{GENERATION_BYTES, is_receipt, split_database};
 use flotilla_workload::{QueueWorkload, RedisTarget, SCRATCH_PREFIX};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -93,8 +93,10 @@ async fn wait_for_garbage_collection(world: &World) -> Result<u64, RunError> {
 
 fn count_pages(world: &World) -> Result<u64, String> {
     let rows = read_all_rows(world, &observe::poll_nodes(world, Digests::Skip))?;
-    let (keys, pages): (Vec<_>, Vec<_>) =
-        rows.iter().partition(|(key, _)| split_database(key.bytes()).is_some());
+    let (keys, pages): (Vec<_>, Vec<_>) = rows
+        .iter()
+        .filter(|(key, _)| !is_receipt(key.bytes()))
+        .partition(|(key, _)| split_database(key.bytes()).is_some());
     let generations: BTreeSet<&[u8]> =
         keys.iter().filter_map(|(_, (_, value))| value.bytes().get(..GENERATION_BYTES)).collect();
     let is_owned = |key: &[u8]| key.windows(GENERATION_BYTES).any(|part| generations.contains(part));

@@ -181,6 +181,9 @@ pub(crate) trait Script: Send + Sync {
     /// has not completed a run yet. Its calls may then conflict whichever keys they declare.
     fn undeclared_writer(&self) -> Option<[u8; 20]>;
 
+    /// Returns whether the text of the script names `PUBLISH`.
+    fn names_publish(&self) -> bool;
+
     /// Returns the text of the script.
     fn text(&self) -> Bytes;
 }

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::blocking::Served;
+use super::forwarding::{self, Forwarded};
 use crate::commands::table::{Request, Script};
 use crate::overlay::effects::Effects;
 use crate::overlay::{Lookups, Overlay, Stop};
@@ -47,6 +48,8 @@ pub(crate) struct AtomicBatch {
     pub has_failed_watch: AtomicBool,
     /// The database that is selected at its start.
     pub database: u8,
+    /// Set if another node has forwarded it. The batches of a window share it.
+    pub forwarded: Option<Arc<Forwarded>>,
     /// Those of its latest run. They count only if the batch has taken effect.
     pub effects: Mutex<Effects>,
 }
@@ -60,8 +63,14 @@ impl AtomicBatch {
             watches: Vec::new(),
             has_failed_watch: false.into(),
             database,
+            forwarded: None,
             effects: Mutex::default(),
         }
+    }
+
+    /// Returns whether the batch was forwarded, and this node leaves it to its sender.
+    pub fn is_declined(&self) -> bool {
+        self.forwarded.as_ref().is_some_and(|forwarded| forwarded.is_declined())
     }
 }
 
@@ -113,6 +122,20 @@ pub(crate) enum BatchOutcome {
 }
 
 impl BatchOutcome {
+    /// Returns the error with which the batch has failed, if it has.
+    pub fn error(&self) -> Option<&Error> {
+        if let Self::Failed(error) = self { Some(error) } else { None }
+    }
+
+    /// Returns the [memory](reply_bytes) of its replies.
+    pub fn reply_bytes(&self) -> usize {
+        match self {
+            Self::Done(replies) => replies.iter().map(reply_bytes).sum(),
+            Self::Aborted(reply) => reply_bytes(reply),
+            Self::WatchFailed | Self::Failed(_) => 0,
+        }
+    }
+
     /// Counts the strings of the replies against a connection's memory until they have been encoded.
     pub fn track(&mut self, quota: &ClientQuota) {
         if let Self::Done(replies) = self {
@@ -141,6 +164,10 @@ pub(crate) fn run(
     let mut is_complete = true;
     for batch in batches {
         *batch.effects.lock() = Effects::default();
+        if batch.is_declined() {
+            outcomes.push(BatchOutcome::Failed(forwarding::declined()));
+            continue;
+        }
         // The commit compares the watches with the store, and so cannot see the writes of earlier batches.
         let is_overwritten = batch.watches.iter().any(|watch| overlay.has_written(&watch.key));
         if is_overwritten || batch.has_failed_watch.load(Ordering::Relaxed) {
@@ -273,4 +300,9 @@ pub(crate) fn report_limit(batch: &AtomicBatch, outcome: &BatchOutcome) {
     };
     let command = if let [action] = &batch.actions[..] { action.request.command.name } else { "exec" };
     batch.call.quota.report_oversized(&batch.call.caller, command, error);
+}
+
+/// Returns whether `batches` consist of a single command or script.
+pub(crate) fn is_one_command(batches: &[Arc<AtomicBatch>]) -> bool {
+    matches!(batches, [batch] if batch.actions.len() == 1)
 }

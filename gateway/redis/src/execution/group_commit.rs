@@ -16,6 +16,8 @@
 //! * If a commit exceeds a limit, it is halved until the batch at fault fails alone.
 //! * If the outcome of a commit is unknown, it is unknown for every batch in it.
 //! * Each account has its own claims, so that no user queues behind the scripts of another.
+//! * While a large request runs, only keys are claimed. Otherwise a window on other keys could wait for it,
+//!   because it uses the same script as one that must.
 //! * While commits fail or stall, each set of groups has its own claims, so that windows which need an
 //!   unavailable group, or wait for a slower clock, do not keep failing or delaying the others. In a group
 //!   with unfinished moves, each shard counts as a group. See [`Executor::failure_domains`].
@@ -23,7 +25,8 @@
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
-use std::mem::take;
+use std::mem::{replace, take};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -35,8 +38,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::blocking::{Served, may_block};
-use super::executor::{Executor, contended};
+use super::direct;
+use super::executor::Executor;
 use super::optimistic::Execution;
+use super::retry::{Delay, LONG_WAIT, contended};
 
 /// The number of batches, and the size of their commands, at which no further window joins a commit.
 const COMMIT_BATCHES_MAX: usize = 4096;
@@ -100,6 +105,8 @@ struct State {
     /// Until when each set of groups has its own claims.
     separate_until: Option<Instant>,
     stalled_at: Option<Instant>,
+    /// Until when a window that declares keys does not claim its scripts.
+    large_until: Option<Instant>,
 }
 
 /// The unfinished windows that have one claim.
@@ -120,55 +127,60 @@ struct Waiter {
     claims: Vec<Claim>,
     /// When it is too late to begin an attempt.
     deadline: Instant,
-    /// Gets `None` if the window must be submitted again.
-    outcomes: oneshot::Sender<Option<Vec<BatchOutcome>>>,
+    outcomes: oneshot::Sender<Result<Vec<BatchOutcome>, Delay>>,
 }
 
 impl Queues {
     /// Adds `window` to a queue, and returns the outcomes of its first batches. It must have at least one
     /// batch. With watches, its `form` must be [`Form::Overlay`]. There are no outcomes if its `place`
-    /// allows another node, and it belongs there.
+    /// allows another node, and it belongs there. No attempt begins after `deadline`.
+    ///
+    /// # Errors
+    /// Fails if the window has had no effect and may be submitted again.
     pub async fn submit(
         &self,
         executor: &Executor,
         window: &[Arc<AtomicBatch>],
         form: Form,
         place: Place,
-    ) -> Vec<BatchOutcome> {
-        let deadline = window[0].call.deadline();
-        loop {
-            let (outcomes, receiver) = oneshot::channel();
-            let waiter = Waiter {
-                window: window.iter().map(Arc::downgrade).collect(),
-                bytes: batch::argument_bytes(window),
-                form,
-                place,
-                may_block: batch::actions(window).any(|action| may_block(&action.request)),
-                claims: self.claims_of(executor, window),
-                deadline,
-                outcomes,
-            };
-            let new_queue = self.state.lock().push(waiter);
-            if let Some(queue) = new_queue {
-                executor.gateway().env().spawner.spawn(Worker { executor: executor.clone(), queue }.run());
-            }
-            let outcomes = receiver.await.unwrap_or_else(|_| {
-                let error = Error::new(Reason::OutcomeUnknown, "the node shut down during the request");
-                Some(vec![BatchOutcome::Failed(error); window.len()])
-            });
-            if let Some(outcomes) = outcomes {
-                return outcomes;
-            }
+        deadline: Instant,
+    ) -> Result<Vec<BatchOutcome>, Delay> {
+        let (outcomes, receiver) = oneshot::channel();
+        let waiter = Waiter {
+            window: window.iter().map(Arc::downgrade).collect(),
+            bytes: batch::argument_bytes(window),
+            form,
+            place,
+            may_block: batch::actions(window).any(|action| may_block(&action.request)),
+            claims: self.claims_of(executor, window),
+            deadline,
+            outcomes,
+        };
+        let new_queue = self.state.lock().push(waiter);
+        if let Some(queue) = new_queue {
+            let worker = Worker { executor: executor.clone(), queue, is_large: AtomicBool::new(false) };
+            executor.gateway().env().spawner.spawn(worker.run());
         }
+        receiver.await.unwrap_or_else(|_| {
+            let error = Error::new(Reason::OutcomeUnknown, "the node shut down during the request");
+            Ok(vec![BatchOutcome::Failed(error); window.len()])
+        })
     }
 
     /// Returns the claims of `window`, with repetitions.
     pub fn claims_of(&self, executor: &Executor, window: &[Arc<AtomicBatch>]) -> Vec<Claim> {
-        let has_outage = self.state.lock().separate_until.is_some_and(|until| Instant::now() < until);
+        let (separate_until, large_until) = {
+            let state = self.state.lock();
+            (state.separate_until, state.large_until)
+        };
+        let has_outage = separate_until.is_some_and(|until| Instant::now() < until);
         let domains = has_outage.then(|| executor.failure_domains(window));
         let scope = self.hasher.hash_one((window[0].call.caller.account(), domains));
         let keys = batch::stored_keys(window, |action| action.request.command.may_write());
         let mut claims: Vec<_> = keys.map(|key| self.hasher.hash_one((scope, key))).collect();
+        if !claims.is_empty() && large_until.is_some_and(|until| Instant::now() < until) {
+            return claims;
+        }
         for action in batch::actions(window).filter(|action| action.request.command.may_write()) {
             let script = action.script.as_ref().and_then(|script| script.undeclared_writer());
             claims.extend(script.map(|sha| self.hasher.hash_one((scope, sha))));
@@ -247,7 +259,7 @@ impl State {
             && let Some(waiter) = waiters.next()
         {
             let own = outcomes.by_ref().take(waiter.window.len()).collect();
-            self.end(waiter, Some(own));
+            self.end(waiter, Ok(own));
         }
         let waiting = self.queues.entry(queue).or_default();
         waiters.rev().for_each(|waiter| waiting.push_front(waiter));
@@ -258,9 +270,23 @@ impl State {
         let is_repeated =
             self.stalled_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < OUTAGE_MEMORY);
         self.separate_groups(if is_repeated { OUTAGE_MEMORY } else { STALL_MEMORY });
+        self.return_all(queue);
+    }
+
+    fn return_all(&mut self, queue: QueueId) {
         for waiter in self.queues.get_mut(&queue).map(take).unwrap_or_default() {
-            self.end(waiter, None);
+            self.end(waiter, Err(Delay::Split));
         }
+    }
+
+    /// Returns the windows that have spent most of their time in `queue`, behind a large request.
+    fn return_delayed(&mut self, queue: QueueId) {
+        let soon = Instant::now() + LONG_WAIT;
+        let Some(waiting) = self.queues.get_mut(&queue) else { return };
+        let (delayed, others): (VecDeque<_>, _) =
+            take(waiting).into_iter().partition(|it| it.deadline < soon);
+        *waiting = others;
+        delayed.into_iter().for_each(|waiter| self.end(waiter, Err(Delay::BehindLargeRequest)));
     }
 
     fn separate_groups(&mut self, time: Duration) {
@@ -269,10 +295,10 @@ impl State {
 
     fn fail(&mut self, waiter: Waiter, error: Error) {
         let outcomes = vec![BatchOutcome::Failed(error); waiter.window.len()];
-        self.end(waiter, Some(outcomes));
+        self.end(waiter, Ok(outcomes));
     }
 
-    fn end(&mut self, waiter: Waiter, outcomes: Option<Vec<BatchOutcome>>) {
+    fn end(&mut self, waiter: Waiter, outcomes: Result<Vec<BatchOutcome>, Delay>) {
         self.release(waiter.claims);
         // The client may have disconnected.
         let _ = waiter.outcomes.send(outcomes);
@@ -308,6 +334,8 @@ impl State {
 struct Worker {
     executor: Executor,
     queue: QueueId,
+    /// Whether the current execution is a large request.
+    is_large: AtomicBool,
 }
 
 impl Worker {
@@ -324,6 +352,14 @@ impl Worker {
             batches_max = if fitting == 0 { batches_max } else { COMMIT_BATCHES_MAX.min(2 * fitting) };
             let pause = (started.elapsed() / PAUSE_DIVISOR).min(PAUSE_MAX);
             let has_capacity = outcomes.len() == batches.len() && batches.len() <= PAUSE_BATCHES_MAX;
+            let has_waited_for_key =
+                outcomes.first().and_then(BatchOutcome::error).is_some_and(Error::is_key_held);
+            if self.is_large.swap(false, Ordering::Relaxed) || has_waited_for_key {
+                let mut state = self.state().lock();
+                state.complete(self.queue, waiters, outcomes);
+                state.return_delayed(self.queue);
+                continue;
+            }
             if pause < PAUSE_MIN || !has_capacity || waiters.len() + self.waiting() < PAUSE_WINDOWS_MIN {
                 self.state().lock().complete(self.queue, waiters, outcomes);
                 continue;
@@ -346,21 +382,31 @@ impl Worker {
         if let Ok(result) = timeout(STALL, &mut work).await {
             return result;
         }
-        if self.executor.failure_domains(batches).len() <= 1 {
-            return work.await;
+        let spans_domains = self.executor.failure_domains(batches).len() > 1;
+        if spans_domains {
+            self.state().lock().split(self.queue);
         }
-        self.state().lock().split(self.queue);
+        let mut was_large = false;
         loop {
+            if self.is_large.load(Ordering::Relaxed) {
+                let mut state = self.state().lock();
+                state.large_until = Some(Instant::now() + STALL_MEMORY);
+                if !replace(&mut was_large, true) {
+                    state.return_all(self.queue);
+                }
+            }
             if let Ok(result) = timeout(STALL, &mut work).await {
                 return result;
             }
-            self.state().lock().separate_groups(STALL_MEMORY);
+            if spans_domains {
+                self.state().lock().separate_groups(STALL_MEMORY);
+            }
         }
     }
 
     async fn execute(&self, waiters: &[Waiter], batches: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
         if waiters.iter().all(|waiter| waiter.form == Form::DirectIfPossible)
-            && let Some(outcomes) = Box::pin(self.executor.execute_directly(batches)).await
+            && let Some(outcomes) = Box::pin(direct::execute(&self.executor, batches)).await
         {
             return outcomes;
         }
@@ -368,6 +414,7 @@ impl Worker {
         let deadline = waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or(started);
         let mut execution = Execution::new(&self.executor, batches, deadline);
         execution.served = Served::new(&self.executor, None);
+        execution.has_become_large = Some(&self.is_large);
         execution.may_move = waiters.iter().all(|waiter| waiter.place == Place::Anywhere);
         if self.state().lock().has_recent_conflict(waiters) {
             execution.reserve_keys();

@@ -1,4 +1,17 @@
-//! [`next_step`]: what an [`Execution`](super::optimistic::Execution) does after a conflict.
+//! Decides whether and how work is repeated. It does no I/O, and looks only at the codes of errors.
+//!
+//! | What has happened | Decided by |
+//! |---|---|
+//! | The store has refused a direct form | [`needs_overlay`] |
+//! | An attempt on an overlay has failed | [`after_error`] |
+//! | An attempt on an overlay has conflicted | [`after_conflict`] |
+//! | An execution has ended, or its queue has returned the window | [`after_execution`] |
+//! | Another node has failed a forwarded window | [`drop_failures_of_home`] |
+//!
+//! Nothing here repeats work whose outcome is unknown. Below the gateway, the client resends a request under
+//! its write id.
+//!
+//! # Conflicts
 //!
 //! Each remedy delays other requests more than the one before, so it is used only once that one has failed.
 //!
@@ -13,6 +26,14 @@
 
 use std::time::Duration;
 
+use flotilla_gateway::{Error, Reason, TIMEOUT_DEFAULT};
+use tokio::time::Instant;
+
+use super::batch::BatchOutcome;
+use crate::overlay::limits::LARGE_TIME_MAX;
+
+/// Work that fails after this time has waited in vain, and another try would wait as long again.
+pub(super) const LONG_WAIT: Duration = Duration::from_secs(TIMEOUT_DEFAULT.as_secs() / 2);
 /// The conflicts after which each further one halves the batches.
 const SHARED_CONFLICTS_MAX: usize = 2;
 /// The conflicts after which a batch no longer serves blocked clients, whose other keys may be the cause.
@@ -20,18 +41,18 @@ const SERVING_CONFLICTS_MAX: usize = 8;
 /// The attempts that a reader may lose to changed pages before it reserves its keys: one for each level.
 const STALE_READS_MAX: usize = 3;
 /// The attempts that a batch loses to expiry before it pauses clocks.
-pub(super) const EXPIRIES_BEFORE_PAUSE: usize = 2;
+const EXPIRIES_BEFORE_PAUSE: usize = 2;
 /// The attempts that a script loses to expiry before it runs on a forecast, if it keeps finding new keys.
 const EXPIRIES_BEFORE_FORECAST: usize = 4;
 /// The loads and runs for which a forecast leaves time at least.
 const HORIZON_ROUNDS: u32 = 4;
 /// The bounds of how far a forecast looks ahead. The writers of its keys wait that long.
 const HORIZON_MIN: Duration = Duration::from_millis(10);
-pub(crate) const HORIZON_MAX: Duration = Duration::from_secs(2);
+pub(super) const HORIZON_MAX: Duration = Duration::from_secs(2);
 
 /// The attempts that an execution has lost, apart from those after which it halved its batches.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub(crate) struct Losses {
+pub(super) struct Losses {
     pub conflicts: usize,
     /// The conflicts of a single batch during which one of its keys expired.
     pub expiries: usize,
@@ -46,7 +67,7 @@ impl Losses {
 
 /// What is known about an attempt that has conflicted.
 #[derive(Clone, Copy, Default, Debug)]
-pub(crate) struct Conflict {
+pub(super) struct Conflict {
     pub has_several_batches: bool,
     /// Whether any command may write.
     pub may_write: bool,
@@ -55,6 +76,8 @@ pub(crate) struct Conflict {
     /// Whether a page of a collection changed while it was loaded.
     pub has_stale_pages: bool,
     pub has_lost_to_expiry: bool,
+    /// Whether it is a large request that has found keys which are about to expire.
+    pub must_hold_keys: bool,
     pub has_read_time: bool,
     /// Whether it read the time, and did not find the keys for that time soon enough.
     pub is_behind_time: bool,
@@ -68,10 +91,28 @@ pub(crate) struct Conflict {
     pub time_left: Duration,
 }
 
-/// What follows a conflict.
+/// What is known about an attempt that has failed with an error.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Failure {
+    pub has_several_batches: bool,
+    pub is_large: bool,
+    /// Whether blocked clients shared the attempt, and whether one of them needed further keys.
+    pub serves_blocked_clients: bool,
+    pub serves_other_keys: bool,
+    /// How long the attempt took.
+    pub duration: Duration,
+}
+
+/// What follows an attempt that has not succeeded.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) enum Step {
+pub(super) enum Step {
+    /// Ends with this error.
+    Fail(Error),
     TimeOut,
+    /// Starts again with the limits of a large request.
+    BecomeLarge,
+    /// Starts again without the blocked clients.
+    ServeNoOthers,
     /// Starts again with the first half of the batches.
     Halve,
     Retry(Retry),
@@ -79,7 +120,7 @@ pub(crate) enum Step {
 
 /// How the next attempt with the same batches is made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Retry {
+pub(super) struct Retry {
     /// The losses, including the latest.
     pub losses: Losses,
     pub reserves_keys: bool,
@@ -88,8 +129,111 @@ pub(crate) struct Retry {
     pub horizon: Option<Duration>,
 }
 
+/// Why a queue has returned a window that it has not executed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Delay {
+    /// The queue has stalled, and the window may fare better in another.
+    Split,
+    /// The window has spent its time behind a large request, or behind work that waited for one.
+    BehindLargeRequest,
+}
+
+/// How long a window has waited. It has [`TIMEOUT_DEFAULT`] for each *period*.
+#[derive(Clone, Copy)]
+pub(super) struct Waited {
+    pub started: Instant,
+    pub period_started: Instant,
+    /// Whether its client can wait for another period.
+    pub may_extend: bool,
+}
+
+/// What follows an execution.
+#[derive(PartialEq, Debug)]
+pub(super) enum Next {
+    Finish(Vec<BatchOutcome>),
+    /// Starts again within the same period.
+    Resubmit,
+    /// Starts again with a new period.
+    Extend,
+}
+
+/// Returns what follows `result`. Only a window that needs the keys or the queue of a large request waits
+/// longer than one period, as it would wait for a script in Redis.
+pub(super) fn after_execution(result: Result<Vec<BatchOutcome>, Delay>, waited: Waited) -> Next {
+    let may_extend = || waited.may_extend && waited.started.elapsed() < LARGE_TIME_MAX;
+    let has_waited_for_key = |outcome: &BatchOutcome| {
+        outcome.error().is_some_and(Error::is_key_held) && waited.period_started.elapsed() >= LONG_WAIT
+    };
+    match result {
+        Ok(outcomes) if outcomes.first().is_some_and(has_waited_for_key) && may_extend() => Next::Extend,
+        Ok(outcomes) => Next::Finish(outcomes),
+        Err(Delay::BehindLargeRequest) if may_extend() => Next::Extend,
+        Err(_) => Next::Resubmit,
+    }
+}
+
+/// Removes from the `outcomes` of a forwarded window the failures that this node may not share, so that it
+/// executes those batches itself. `duration` is how long they took to arrive.
+pub(super) fn drop_failures_of_home(outcomes: &mut Vec<BatchOutcome>, duration: Option<Duration>) {
+    let is_outage = |error: &Error| {
+        matches!(error.reason, Reason::Unavailable | Reason::ReadOnly)
+            && !error.is_key_held()
+            && duration.is_some_and(|duration| duration >= LONG_WAIT)
+    };
+    let may_succeed_here = |error: &Error| !error.is_outcome_unknown() && !is_outage(error);
+    if let Some(first) = outcomes.iter().position(|outcome| outcome.error().is_some_and(may_succeed_here)) {
+        outcomes.truncate(first);
+    }
+}
+
+/// Returns whether to run `batches` on an overlay after their direct form has failed in `duration`. If that
+/// fails too, it at least finds the error reply of Redis, and limits it to the command that caused it.
+pub(super) fn needs_overlay(error: &Error, batches: usize, duration: Duration) -> bool {
+    matches!(
+        error.reason,
+        Reason::NotAnInteger | Reason::WrongType | Reason::TooLarge | Reason::InvalidArgument
+    ) || batches > 1 && is_worth_splitting(error, duration)
+}
+
+/// Returns the step after an attempt that has failed with `error`.
+pub(super) fn after_error(error: Error, failure: Failure) -> Step {
+    let is_worth_splitting = is_worth_splitting(&error, failure.duration);
+    if error.is_outcome_unknown() {
+        Step::Fail(error)
+    } else if needs_large_limits(&error, failure) {
+        Step::BecomeLarge
+    } else if failure.has_several_batches && is_worth_splitting {
+        Step::Halve
+    } else if failure.serves_blocked_clients && (failure.serves_other_keys || is_worth_splitting) {
+        Step::ServeNoOthers
+    } else {
+        Step::Fail(error)
+    }
+}
+
+/// Returns whether [`after_error`] makes the request large.
+pub(super) fn needs_large_limits(error: &Error, failure: Failure) -> bool {
+    error.reason == Reason::TooLarge && !failure.has_several_batches && !failure.is_large
+}
+
+/// Returns whether work that failed together with `error` had no effect, and may succeed in smaller parts.
+pub(super) fn may_be_caused_by_one_part(error: &Error) -> bool {
+    matches!(error.reason, Reason::TooLarge | Reason::InvalidArgument | Reason::ReadOnly | Reason::DiskFull)
+}
+
+/// If the work has waited in vain for a freeze to end, each part would wait as long again.
+fn is_worth_splitting(error: &Error, duration: Duration) -> bool {
+    may_be_caused_by_one_part(error) && !(error.reason == Reason::ReadOnly && duration >= LONG_WAIT)
+}
+
+/// Returns the error of a batch that has run out of time for further attempts.
+pub(super) fn contended() -> Error {
+    let message = "the keys were busy for 10 seconds, and the request had no effect: retry";
+    Error::new(Reason::Overloaded, message)
+}
+
 /// Returns the step after `conflict`, which follows the `earlier` losses.
-pub(crate) fn next_step(earlier: Losses, conflict: &Conflict) -> Step {
+pub(super) fn after_conflict(earlier: Losses, conflict: &Conflict) -> Step {
     if conflict.time_left.is_zero() {
         return Step::TimeOut;
     }
@@ -97,8 +241,12 @@ pub(crate) fn next_step(earlier: Losses, conflict: &Conflict) -> Step {
         return Step::Halve;
     }
     let is_expiry = conflict.has_lost_to_expiry && !conflict.has_several_batches;
-    let losses =
-        Losses { conflicts: earlier.conflicts + 1, expiries: earlier.expiries + usize::from(is_expiry) };
+    let expiries = if conflict.must_hold_keys {
+        EXPIRIES_BEFORE_PAUSE
+    } else {
+        earlier.expiries + usize::from(is_expiry)
+    };
+    let losses = Losses { conflicts: earlier.conflicts + 1, expiries };
     Step::Retry(Retry {
         losses,
         reserves_keys: needs_reservation(losses, conflict),
@@ -139,10 +287,11 @@ mod tests {
         let mut losses = Losses::default();
         let mut remedies = Vec::new();
         for _ in 0..count {
-            let retry = match next_step(losses, &conflict) {
+            let retry = match after_conflict(losses, &conflict) {
                 Step::TimeOut => return "time out".to_owned(),
                 Step::Halve => return "halve".to_owned(),
                 Step::Retry(retry) => retry,
+                other => panic!("{other:?}"),
             };
             losses = retry.losses;
             remedies = vec![
@@ -180,6 +329,7 @@ mod tests {
             (3, shared, "halve"),
             (1, timed, "retry, reserve"),
             (2, timed, "retry, reserve, pause, forecast 10ms"),
+            (1, Conflict { must_hold_keys: true, ..plain }, "retry, reserve, pause"),
             (3, expiring, "retry, reserve, pause"),
             (4, expiring, "retry, reserve, pause, forecast 20ms"),
             (1, behind, "retry, reserve, forecast 400ms"),

@@ -17,6 +17,7 @@ pub(crate) struct Effects {
     /// What a blocking command that has found nothing waits for.
     pub blocked: Option<Block>,
     pub published: Published,
+    pub has_written: bool,
     /// `None` if no command has run on an overlay.
     pub lookups: Option<Lookups>,
 }

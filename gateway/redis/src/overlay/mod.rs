@@ -704,6 +704,7 @@ impl Overlay {
     /// Ends a batch whose commands have all run.
     pub fn end_batch(&mut self) -> Result<(), Stop> {
         self.reject_time_before_load();
+        self.effects.has_written = !self.undo.is_empty();
         self.consumption.has_other_writer |= !self.consumption.by_batch && !self.undo.is_empty();
         // Without a comparison, the batch could overwrite a value that was written at a later time.
         if self.has_batch_observed_time {

@@ -1,6 +1,7 @@
 //! [`Client`]: runs commands on the in-memory store, one at a time and without a socket.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_env::Environment;
@@ -10,6 +11,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::store::Store;
 use super::{execute, gateway_at, server_on};
+use crate::execution::batch::AtomicBatch;
 use crate::execution::executor::Executor;
 use crate::resp::value::{Value, format_double};
 use crate::server::connection_state::ConnectionState;
@@ -62,6 +64,15 @@ impl Client {
 
     pub fn executor(&self) -> Executor {
         self.state.borrow().executor().clone()
+    }
+
+    /// Returns the batch of a `script` with one `key`.
+    pub fn script_batch(&self, script: &str, key: &str) -> Arc<AtomicBatch> {
+        let args = ["eval", script, "1", key].map(|arg| Bytes::from(arg.to_owned()));
+        let Step::Batch(batch, _) = dispatch::admit(&mut self.state.borrow_mut(), args.into()).1 else {
+            panic!("{script} is refused")
+        };
+        batch
     }
 
     pub fn run_args(&self, args: &[&[u8]]) -> Value {

@@ -277,3 +277,47 @@ fn subscriptions_of_a_connection_follow_from_the_memory_of_its_node() {
     let refused = Client::of_node(LIMIT_BYTES_MIN, SECOND).text(&subscribe);
     assert!(refused.starts_with("ERR the subscriptions of this connection"), "{refused:.200}");
 }
+
+#[test]
+fn unavailable_shard_fails_in_the_usual_time_during_a_large_request() {
+    let client = client();
+    client.store.0.lock().refusal = Some(Reply::refused(Code::NotReady, "no quorum"));
+    let executor = client.executor();
+    client.runtime.block_on(async {
+        let _running = executor.admit_large_request(&call()).await.expect("no other is running");
+        for command in ["get k", "set k v", "rpush k v"] {
+            let started = Instant::now();
+            let outcome = execute(&executor, batch(&[command])).await;
+            assert!(
+                outcome.error().is_some() && started.elapsed() <= TIMEOUT_DEFAULT,
+                "{command}: {outcome:?}"
+            );
+        }
+    });
+}
+
+#[test]
+fn script_on_other_keys_passes_a_large_request() {
+    let client = with_jobs(client(), 20_000);
+    let add = "redis.call('set', KEYS[1] .. ':job', 1) return redis.call('rpush', KEYS[1], 1)";
+    assert_eq!(client.eval(add, &["other"]), Value::Integer(1));
+    client.store.0.lock().latency = Duration::from_millis(100);
+    let executor = client.executor();
+    client.runtime.block_on(async {
+        let spawn = |script, key| {
+            let (executor, batch) = (executor.clone(), client.script_batch(script, key));
+            tokio::spawn(async move { execute(&executor, batch).await })
+        };
+        let running = executor.admit_large_request(&call()).await.expect("no other is running");
+        let drain = spawn(DRAIN, "{q}wait");
+        sleep(Duration::from_secs(5)).await;
+        let related = spawn(add, "{q}wait");
+        sleep(Duration::from_secs(1)).await;
+        let unrelated = timeout(TIMEOUT_DEFAULT, spawn(add, "other")).await.expect("it does not wait");
+        assert_eq!(unrelated.unwrap(), BatchOutcome::Done(vec![Value::Integer(2)]));
+        drop(running);
+        for task in [drain, related] {
+            assert_eq!(task.await.unwrap(), BatchOutcome::Done(vec![Value::Integer(1)]));
+        }
+    });
+}

@@ -4,6 +4,7 @@ mod blocking;
 mod client;
 mod connection;
 mod execution;
+mod forwarding;
 mod hashes_sets_lists;
 mod large;
 mod paging;

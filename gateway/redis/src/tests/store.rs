@@ -167,7 +167,12 @@ impl State {
                 self.rows.insert(put.key.clone(), (put.value.clone(), self.version, put.value_type()));
                 self.expire(&put.key, put.ttl_ms, put.expires_at_ms)
             }
-            Kind::Expire(expire) => self.expire(&expire.key, expire.ttl_ms, expire.expires_at_ms),
+            Kind::Expire(expire) => {
+                self.version += 1;
+                self.rows.entry(expire.key.clone()).and_modify(|row| row.1 = self.version);
+                self.expire(&expire.key, expire.ttl_ms, expire.expires_at_ms)
+            }
+            Kind::KeepAlive(keep_alive) => self.expire(&keep_alive.key, keep_alive.ttl_ms, 0),
             Kind::Delete(delete) => {
                 let code = if self.rows.remove(&delete.key).is_some() { Code::Ok } else { Code::NoKey };
                 Reply { code: code.into(), ..Reply::default() }
@@ -191,7 +196,7 @@ impl State {
         } else {
             self.deadlines.remove(key);
         }
-        Reply::ok()
+        Reply { version: self.version, ..Reply::ok() }
     }
 
     fn touched_bytes(&self, ops: &[Op]) -> usize {

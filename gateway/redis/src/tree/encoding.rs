@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
+use prost::encoding::{decode_varint, encode_varint};
 
 use super::node::{Content, ENTRY_OVERHEAD_BYTES, Item, Node, Position};
 use super::{Encoded, Entry, Fault, PageId, Tree};
@@ -212,25 +213,13 @@ fn take_child(row: &mut Bytes) -> Result<Item, Fault> {
 }
 
 /// Appends `number`, which must be below 2^56.
-pub(crate) fn put_varint(row: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        row.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    row.push(number as u8);
+pub(crate) fn put_varint(row: &mut Vec<u8>, number: u64) {
+    encode_varint(number, row);
 }
 
 /// Removes a number from the start of `row`.
 pub(crate) fn take_varint(row: &mut impl Buf) -> Result<u64, Fault> {
-    let mut number = 0;
-    for index in 0..VARINT_BITS / 7 {
-        let byte = row.try_get_u8().map_err(|_| Fault::Corrupt)?;
-        number |= u64::from(byte & 0x7f) << (7 * index);
-        if byte < 0x80 {
-            return Ok(number);
-        }
-    }
-    Err(Fault::Corrupt)
+    decode_varint(row).ok().filter(|number| *number < 1 << VARINT_BITS).ok_or(Fault::Corrupt)
 }
 
 fn take_size(row: &mut impl Buf) -> Result<usize, Fault> {

@@ -25,6 +25,12 @@ pub(super) fn translate(script: &[u8]) -> Vec<u8> {
     [PROLOGUE, &tokens.concat()].concat()
 }
 
+/// Returns whether `script` has the word `publish`, in any case, outside its comments.
+pub(super) fn names_publish(script: &[u8]) -> bool {
+    let has_word = |text: &[u8]| text.windows(7).any(|word| word.eq_ignore_ascii_case(b"publish"));
+    has_word(script) && tokenize(script).into_iter().any(|token| !token.starts_with(b"--") && has_word(token))
+}
+
 /// Returns false if `script` cannot see a reply to `PUBLISH`: each use of `redis.call` or `redis.pcall` is a
 /// statement, names another command, or defines a local alias of which the same holds.
 pub(super) fn may_use_receivers(script: &[u8]) -> bool {

@@ -243,6 +243,10 @@ impl Script for Eval {
             .then(|| sha.bytes())
     }
 
+    fn names_publish(&self) -> bool {
+        self.source.names_publish
+    }
+
     fn text(&self) -> Bytes {
         self.source.text.clone()
     }

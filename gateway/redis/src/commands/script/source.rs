@@ -7,7 +7,7 @@ use std::thread;
 use bytes::Bytes;
 use mlua::chunk::Compiler;
 
-use super::dialect::{may_use_receivers, translate};
+use super::dialect::{may_use_receivers, names_publish, translate};
 use crate::resp::value::Value;
 
 /// The size of the largest script. It also bounds the compiler's time and memory.
@@ -45,6 +45,7 @@ pub(super) struct Source {
     pub sha: Sha,
     pub text: Bytes,
     pub writes: Writes,
+    pub names_publish: bool,
     /// Whether any run has come to an end without depending on a guess.
     pub has_run: AtomicBool,
     /// Whether any run has written a key that its call did not declare.
@@ -80,6 +81,7 @@ impl Source {
             sha,
             text: Bytes::copy_from_slice(text),
             writes,
+            names_publish: names_publish(text),
             has_run: AtomicBool::new(false),
             has_undeclared_writes: AtomicBool::new(false),
             shebang_bytes,

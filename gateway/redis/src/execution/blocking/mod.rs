@@ -141,7 +141,8 @@ impl Block {
     fn resolve(&mut self, batch: Arc<AtomicBatch>) -> Arc<AtomicBatch> {
         let Some(args) = self.args.take() else { return batch };
         let action = Request { command: batch.actions[0].request.command, args }.into();
-        Arc::new(AtomicBatch::new(batch.call.clone(), batch.database, vec![action]))
+        let resolved = AtomicBatch::new(batch.call.clone(), batch.database, vec![action]);
+        Arc::new(AtomicBatch { forwarded: batch.forwarded.clone(), ..resolved })
     }
 }
 

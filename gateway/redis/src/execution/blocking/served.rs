@@ -65,6 +65,11 @@ impl Served {
         self.attempts.values().any(|(batch, _)| batch.actions[0].request.keys().count() > 1)
     }
 
+    /// Returns the command of each client that the run has attempted, and its reply if it has a result.
+    pub fn attempts(&self) -> impl Iterator<Item = (&Arc<AtomicBatch>, Option<&Value>)> {
+        self.attempts.values().map(|(batch, reply)| (batch, reply.as_ref()))
+    }
+
     /// Returns whether a commit has left the key of the wake-up without elements.
     pub(super) fn has_drained_key(&self) -> bool {
         self.wake_up.as_ref().is_some_and(|wake_up| wake_up.state.is_drained)
@@ -128,7 +133,8 @@ impl Served {
         let ticket = state.next_ready(key, key_state, first_ticket, |ticket, entry, waiter| {
             // A user who only reads must not add keys to the commits of another.
             let is_other_reader = !entry.may_write && waiter.batch.call.caller.account() != account;
-            if is_other_reader || self.wake_up.as_ref().is_some_and(|wake_up| wake_up.ticket == ticket) {
+            let is_woken = self.wake_up.as_ref().is_some_and(|wake_up| wake_up.ticket == ticket);
+            if is_other_reader || is_woken || waiter.batch.is_declined() {
                 return Some(false);
             }
             self.attempts.get(&ticket).map(|(_, reply)| reply.is_none())

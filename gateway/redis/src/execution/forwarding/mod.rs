@@ -2,7 +2,7 @@
 //!
 //! If several nodes commit one key, each commit carries only one node's clients, and makes the others load
 //! the key again. At the home, all clients share each [commit](super::group_commit), and the clients that are
-//! [blocked](crate::execution::blocking) on the key wait in one queue.
+//! [blocked](super::blocking) on the key wait in one queue.
 //!
 //! A node regards a key as *contended* for [`CONTENTION_MEMORY`] after another writer has changed it during
 //! an attempt, or after a load has shown that clients are blocked on it. The home is the node of those
@@ -10,29 +10,60 @@
 //!
 //! * A route is only a hint. The home compares versions like any node, so a wrong route costs a conflict.
 //! * Work is forwarded at most once. The home executes it, and tells the sender where it belongs by now.
-//! * If the home cannot be reached or declines, the sender executes the work itself.
-//! * The home stores no replies. If it fails, the outcome of the work that it had not answered is unknown.
+//! * Whatever the home has not executed, for any reason, the sender executes itself.
+//!
+//! # Exactly once
+//!
+//! Every forwarded window comes with a *receipt*: a hidden key with a TTL, in the shard of the contended key.
+//!
+//! ```text
+//!   sender                         home                              receipt
+//!     |-- window, version 7 -------->|                                 7
+//!     |                              |-- commit: if it is still 7, --> 8: the replies
+//!     |                              |   the writes and the replies
+//!     |<- replies, version 8 --------|
+//!   or, without an answer:
+//!     |-- take back: read it, and give it a new version -------------> 9
+//! ```
+//!
+//! The home's commit and the sender's *take-back* are writes of one key, so one of them is first. Either the
+//! sender finds the replies, or the commit fails however late it arrives, and the sender executes the window.
+//! No timeout or clock decides that. Both writes have write ids, so the client library resends them safely.
+//!
+//! The window's reply cannot be in a session itself. A session lies in the primary shard of its transaction,
+//! which the sender cannot know of a shared commit, and it expires while a pop may still be blocked.
+//!
+//! A sender reuses its receipts, so forwarding usually costs no further commit. It keeps for itself what a
+//! receipt cannot cover: work that publishes, has very large replies, or becomes a large request.
 //!
 //! [`sender`] and [`receiver`] are the two ends of the stream between two nodes, and [`wire`] has its
-//! encoding.
+//! encoding. [`receipt`] and [`forwarded`] are the two sides of a receipt.
 
+mod forwarded;
+mod receipt;
 pub(crate) mod receiver;
 mod sender;
 mod wire;
 
 use std::collections::{BTreeMap, HashMap};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_gateway::{Gateway, Reason};
-use flotilla_proto::redis_v1::Window;
+use flotilla_gateway::{Error, Gateway, Reason, TIMEOUT_DEFAULT};
+use flotilla_proto::redis_v1::{ForwardResponse, ReceiptRow, Window};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
-use flotilla_types::{GroupId, cluster_version, shard_of_key};
+use flotilla_types::slot::Slot;
+use flotilla_types::{GroupId, cluster_version, slot_of_key};
+use futures::future::{FusedFuture, FutureExt};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use self::forwarded::{Forwarded, Receipts, declined};
+use self::receipt::{Pool, TAKE_BACK_TIMEOUT};
 use self::sender::Sender;
+use crate::commands::table::Flags;
 use crate::execution::batch::{self, Action, AtomicBatch, BatchOutcome};
 use crate::execution::blocking::{Wait, may_block};
 use crate::resp::parser::request_bytes;
@@ -41,6 +72,9 @@ use crate::resp::parser::request_bytes;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// After this silence, a sender sends no further work, and a receiver stops popping for the sender's clients.
 const SUSPICION_TIMEOUT: Duration = Duration::from_millis(400);
+/// After this time, a sender takes back a window that does not block, even if its home is not silent. That
+/// leaves it time within the 5 s for which redis-py waits.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// For how long a key stays contended. If it still is afterwards, finding that out costs one conflict.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(30);
 /// For how long a node remains the home after it was last seen with blocked clients.
@@ -54,6 +88,7 @@ const WINDOW_BYTES_MAX: usize = 1024 * 1024;
 pub(crate) struct Forwarding {
     gateway: Gateway,
     sender: Sender,
+    receipts: Pool,
     state: Mutex<State>,
 }
 
@@ -78,6 +113,15 @@ pub(crate) struct Route {
     node: u64,
     /// The group whose leader is the home unless clients are blocked.
     gid: GroupId,
+    /// The slot of a key in that group.
+    slot: Slot,
+}
+
+/// The final response of a home.
+#[derive(Default)]
+struct Answer {
+    outcomes: Vec<BatchOutcome>,
+    receipt_version: Option<u64>,
 }
 
 /// Returns the stored keys that `window` declares and may write.
@@ -87,7 +131,8 @@ fn written_keys(window: &[Arc<AtomicBatch>]) -> impl Iterator<Item = Bytes> {
 
 impl Forwarding {
     pub fn new(gateway: Gateway) -> Self {
-        Self { sender: Sender::new(gateway.clone()), gateway, state: Mutex::default() }
+        let receipts = Pool::new(gateway.clone());
+        Self { sender: Sender::new(gateway.clone()), receipts, gateway, state: Mutex::default() }
     }
 
     /// Records that `key` is contended. `polling_node` is that of the reply to its load.
@@ -111,7 +156,7 @@ impl Forwarding {
     /// Returns the route of `window` if it may write a contended key whose home is another node.
     pub fn route(&self, window: &[Arc<AtomicBatch>]) -> Option<Route> {
         let (mut keys, blocked_node) = self.contention(window);
-        if keys.is_empty() || fitting_prefix(&window[..1]).is_empty() {
+        if keys.is_empty() || forwardable_prefix(&window[..1]).is_empty() {
             return None;
         }
         // Otherwise a steady supply of new waiters would keep a former leader the home.
@@ -149,10 +194,13 @@ impl Forwarding {
 
     fn route_to(&self, keys: impl Iterator<Item = Bytes>, blocked_node: Option<u64>) -> Option<Route> {
         let view = self.gateway.topology();
-        let gid = keys.map(|key| view.config.owner(shard_of_key(&key, view.registry.shards.max(1)))).min()?;
+        let slots = keys.map(|key| slot_of_key(&key));
+        let (gid, slot) =
+            slots.map(|it| (view.config.owner(it.shard(view.registry.shards.max(1))), it)).min()?;
         let node = blocked_node.or_else(|| self.leader(gid))?;
-        let is_possible = view.config.cluster_version >= cluster_version::SECOND;
-        (is_possible && node != self.gateway.node().get()).then_some(Route { node, gid })
+        // A home of an earlier release would ignore the receipt.
+        let is_possible = view.config.cluster_version >= cluster_version::THIRD;
+        (is_possible && node != self.gateway.node().get()).then_some(Route { node, gid, slot })
     }
 
     fn leader(&self, gid: GroupId) -> Option<u64> {
@@ -168,34 +216,76 @@ impl Forwarding {
         window: &[Arc<AtomicBatch>],
         wait: Option<&Wait>,
     ) -> Vec<BatchOutcome> {
-        let window = fitting_prefix(window);
+        let window = forwardable_prefix(window);
         let Some(first) = window.first() else { return Vec::new() };
         // A shutdown must wait for the response, which may hold popped elements.
         let Ok(_in_flight) = self.gateway.begin(first.call.deadline()).await else { return Vec::new() };
-        let mut request = Window { gid: route.gid.get(), ..wire::encode_window(window, wait, false) };
-        let mut response = self.sender.call(route.node, request, wait).await;
-        if response.as_ref().is_some_and(|response| response.needs_scripts) {
-            request = Window { gid: route.gid.get(), ..wire::encode_window(window, wait, true) };
+        let Some(mut receipt) = self.receipts.take(&first.call, route.slot).await else { return Vec::new() };
+        let mut exchange = pin!(self.exchange(route, window, wait, receipt.row()).fuse());
+        let answer = tokio::select! {
+            biased;
+            answer = &mut exchange => answer,
+            never = receipt.keep_alive(), if wait.is_some() => never,
+            () = sleep(ANSWER_TIMEOUT), if wait.is_none() => None,
+        };
+        if let Some(answer) = answer {
+            receipt.release(answer.receipt_version);
+            return answer.outcomes;
+        }
+        // As on its own node, a blocked client outlasts an outage of the group.
+        let limit = if wait.is_some() { TAKE_BACK_TIMEOUT } else { TIMEOUT_DEFAULT };
+        tokio::select! {
+            biased;
+            Ok(Ok(outcomes)) = timeout(limit, receipt.take_back()) => outcomes,
+            // While the group is unavailable or frozen, only the home can tell.
+            Some(answer) = &mut exchange, if !exchange.is_terminated() => answer.outcomes,
+            else => {
+                let node = route.node;
+                let message = format!("the request was forwarded to node {node}, which has not answered");
+                vec![BatchOutcome::Failed(Error::new(Reason::OutcomeUnknown, message))]
+            }
+        }
+    }
+
+    /// Sends `window` to its home. Returns `None` if the home may have committed it, or may still.
+    async fn exchange(
+        &self,
+        route: Route,
+        window: &[Arc<AtomicBatch>],
+        wait: Option<&Wait>,
+        receipt: ReceiptRow,
+    ) -> Option<Answer> {
+        let request = |with_scripts| Window {
+            gid: route.gid.get(),
+            receipt: Some(receipt.clone()),
+            ..wire::encode_window(window, wait, with_scripts)
+        };
+        let mut response = self.sender.call(route.node, request(false), wait).await?;
+        if response.needs_scripts {
+            let request = request(true);
             if window_bytes(&request) > MESSAGE_BYTES_MAX / 2 {
-                return Vec::new();
+                return Some(Answer::default());
             }
-            response = self.sender.call(route.node, request, wait).await;
+            response = self.sender.call(route.node, request, wait).await?;
         }
-        let Some(response) = response else { return vec![wire::unknown_outcome(route.node)] };
-        if response.leader != 0 {
-            let now = Instant::now();
-            let blocked = (response.blocked_node != 0).then_some((now, response.blocked_node));
-            let mut state = self.state.lock();
-            state.leaders.insert(route.gid, (now, response.leader));
-            for key in written_keys(window) {
-                state.contended.get_mut(&key).into_iter().for_each(|contention| contention.blocked = blocked);
-            }
+        self.update_routes(route, window, &response);
+        let outcomes = response.outcomes.into_iter().take(window.len()).map(wire::decode_outcome);
+        let outcomes: Vec<_> = outcomes.collect::<Option<_>>()?;
+        let is_unknown = outcomes.iter().filter_map(BatchOutcome::error).any(Error::is_outcome_unknown);
+        (!is_unknown).then_some(Answer { outcomes, receipt_version: response.receipt_version })
+    }
+
+    fn update_routes(&self, route: Route, window: &[Arc<AtomicBatch>], response: &ForwardResponse) {
+        if response.leader == 0 {
+            return;
         }
-        let outcomes = response.outcomes.into_iter().map(|outcome| wire::decode_outcome(outcome, route.node));
-        // This node can still serve what the home cannot.
-        let is_declined =
-            |outcome: &_| matches!(outcome, BatchOutcome::Failed(it) if it.reason == Reason::ShuttingDown);
-        outcomes.take(window.len()).take_while(|outcome| !is_declined(outcome)).collect()
+        let now = Instant::now();
+        let blocked = (response.blocked_node != 0).then_some((now, response.blocked_node));
+        let mut state = self.state.lock();
+        state.leaders.insert(route.gid, (now, response.leader));
+        for key in written_keys(window) {
+            state.contended.get_mut(&key).into_iter().for_each(|contention| contention.blocked = blocked);
+        }
     }
 }
 
@@ -203,13 +293,16 @@ fn window_bytes(window: &Window) -> usize {
     window.batches.iter().flat_map(|batch| &batch.commands).map(|command| request_bytes(&command.args)).sum()
 }
 
-/// Returns the first batches of `window` that fit into one request.
-fn fitting_prefix(window: &[Arc<AtomicBatch>]) -> &[Arc<AtomicBatch>] {
+/// Returns the first batches of `window` that fit into one request, and are not known to publish.
+fn forwardable_prefix(window: &[Arc<AtomicBatch>]) -> &[Arc<AtomicBatch>] {
+    let publishes = |Action { request, script }: &Action| {
+        request.command.flags.contains(Flags::PUBSUB) || script.as_ref().is_some_and(|it| it.names_publish())
+    };
     let mut bytes = 0;
     let fitting = window.iter().take_while(|batch| {
         bytes += batch::argument_bytes(std::slice::from_ref(batch));
         bytes += batch.watches.iter().map(|it| request_bytes(std::slice::from_ref(&it.key))).sum::<usize>();
-        bytes <= WINDOW_BYTES_MAX
+        bytes <= WINDOW_BYTES_MAX && !batch.actions.iter().any(publishes)
     });
     &window[..fitting.count()]
 }

@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, HashMap};
 use std::mem::take;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_gateway::Call;
-use flotilla_proto::redis_v1::{ForwardRequest, ForwardResponse, Window};
+use flotilla_gateway::{Call, Error, Reason};
+use flotilla_proto::redis_v1::{ForwardRequest, ForwardResponse, Outcome, Window};
 use flotilla_server::auth::{Access, Caller};
 use flotilla_server::quota::ClientQuota;
 use flotilla_types::GroupId;
+use flotilla_types::keys::is_receipt;
 use futures::StreamExt;
 use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use futures::stream::FuturesUnordered;
@@ -17,10 +19,12 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::{HEARTBEAT_INTERVAL, SUSPICION_TIMEOUT, window_bytes, wire};
+use super::{Forwarded, HEARTBEAT_INTERVAL, SUSPICION_TIMEOUT, window_bytes, wire};
 use crate::commands::script::Scripts;
+use crate::execution::batch::BatchOutcome;
 use crate::execution::blocking::{self, Wait};
 use crate::execution::executor::Executor;
+use crate::execution::group_commit::Place;
 
 /// The number of connections whose contexts a stream keeps for their next requests.
 const CONNECTIONS_MAX: usize = 1024;
@@ -130,11 +134,13 @@ async fn execute(
     home: &Home,
     tag: u64,
     call: Option<Call>,
-    window: Window,
+    mut window: Window,
     cancelled: CancellationToken,
 ) -> ForwardResponse {
     let declined = ForwardResponse { tag, ..ForwardResponse::default() };
     let Some(call) = call else { return declined };
+    // A sender without a receipt could not tell what has become of its window if this node failed.
+    let Some(receipt) = window.receipt.take().filter(|it| is_receipt(&it.key)) else { return declined };
     // A shutdown would otherwise stop a script or its commit halfway, with an unknown outcome.
     let Ok(_in_flight) = home.executor.gateway().begin(call.deadline()).await else { return declined };
     let bytes = window_bytes(&window);
@@ -142,7 +148,8 @@ async fn execute(
         return declined;
     }
     let _memory = call.quota.acquire_memory(bytes);
-    let Some(batches) = wire::decode_batches(window.batches, &call, &home.scripts) else {
+    let forwarded = Arc::new(Forwarded::new(receipt, window.waited_ms.map(|_| cancelled.clone())));
+    let Some(batches) = wire::decode_batches(window.batches, &call, &home.scripts, &forwarded) else {
         return ForwardResponse { needs_scripts: true, ..declined };
     };
     let executor = &home.executor;
@@ -152,11 +159,18 @@ async fn execute(
             let wait = Wait { started: started.unwrap_or_else(Instant::now), interrupted: cancelled };
             Vec::from_iter(Box::pin(blocking::run_forwarded(executor, batch.clone(), &wait)).await)
         }
-        // The sender cancels these only if it no longer waits for the response.
-        _ => cancelled.run_until_cancelled(executor.execute_here(&batches)).await.unwrap_or_default(),
+        _ => {
+            let outcomes =
+                cancelled.run_until_cancelled(executor.execute_at(Place::Here, &batches, None)).await;
+            let unknown = || Error::new(Reason::OutcomeUnknown, "the sender has cancelled the request");
+            outcomes.unwrap_or_else(|| vec![BatchOutcome::Failed(unknown())])
+        }
     };
+    // The replies count against the connection until they have been sent.
+    let track = |outcome: Outcome| Outcome { value: call.quota.track(outcome.value), ..outcome };
     ForwardResponse {
-        outcomes: outcomes.into_iter().map(|outcome| wire::encode_outcome(outcome, &call.quota)).collect(),
+        outcomes: outcomes.into_iter().map(wire::encode_outcome).map(track).collect(),
+        receipt_version: forwarded.new_version(),
         leader: executor.forwarding().leader(GroupId(window.gid)).unwrap_or(0),
         blocked_node: executor.forwarding().contention(&batches).1.unwrap_or(0),
         ..declined

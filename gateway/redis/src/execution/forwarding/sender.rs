@@ -16,10 +16,12 @@ use tonic::Streaming;
 
 use super::{HEARTBEAT_INTERVAL, SUSPICION_TIMEOUT};
 use crate::execution::blocking::Wait;
-use crate::execution::peers::{CALL_TIMEOUT, Peers};
+use crate::execution::peers::Peers;
 
 /// How long work waits for a stream to open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The silence after which a stream fails, and its unanswered work is taken back.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
 /// For how long a node executes the work itself after a stream has failed.
 const REOPEN_DELAY: Duration = Duration::from_secs(2);
 /// A stream without work is closed after this time.
@@ -124,7 +126,7 @@ impl StreamTask {
             tracing::warn!(
                 node = self.node,
                 connections = self.unanswered.len(),
-                "closing Redis connections, because the node to which their commands were forwarded has failed"
+                "taking back Redis commands, because the node to which they were forwarded does not answer"
             );
             self.unanswered.clear();
         }
@@ -163,7 +165,7 @@ impl StreamTask {
                     let is_advancing = progress.is_some_and(|at| at.elapsed() < HEARTBEAT_INTERVAL);
                     silence = if is_advancing { Duration::ZERO } else { silence + HEARTBEAT_INTERVAL };
                     let is_idle = self.unanswered.is_empty() && used_at.elapsed() >= IDLE_TIMEOUT;
-                    if is_idle || silence > CALL_TIMEOUT {
+                    if is_idle || silence > FAILURE_TIMEOUT {
                         return is_idle;
                     }
                     let _ = requests.unbounded_send(ForwardRequest::default());

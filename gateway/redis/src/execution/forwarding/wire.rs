@@ -11,9 +11,9 @@ use bytes::{Buf, BufMut, Bytes};
 use flotilla_gateway::{Call, Error, Reason};
 use flotilla_proto::redis_v1::{Batch, Command, Outcome, Window};
 use flotilla_resources::blocking::blocking_if;
-use flotilla_server::quota::ClientQuota;
 use flotilla_types::keys::DATABASES;
 
+use super::Forwarded;
 use crate::commands::script::Scripts;
 use crate::commands::table::{Handler, Request};
 use crate::execution::batch::{Action, AtomicBatch, BatchOutcome, reply_bytes};
@@ -47,7 +47,7 @@ pub(super) fn encode_window(window: &[Arc<AtomicBatch>], wait: Option<&Wait>, wi
         address: call.quota.address().map(|address| address.to_string()).unwrap_or_default(),
         batches: batches.collect(),
         waited_ms: wait.map(|wait| u32::try_from(wait.started.elapsed().as_millis()).unwrap_or(u32::MAX)),
-        gid: 0,
+        ..Window::default()
     }
 }
 
@@ -56,6 +56,7 @@ pub(super) fn decode_batches(
     batches: Vec<Batch>,
     call: &Call,
     scripts: &Scripts,
+    forwarded: &Arc<Forwarded>,
 ) -> Option<Vec<Arc<AtomicBatch>>> {
     let action = |command: Command| {
         let request = Request::resolve(command.args).ok()?;
@@ -67,14 +68,14 @@ pub(super) fn decode_batches(
         let actions = batch.commands.into_iter().map(action).collect::<Option<_>>()?;
         Some(Arc::new(AtomicBatch {
             watches: batch.watches,
+            forwarded: Some(forwarded.clone()),
             ..AtomicBatch::new(call.clone(), database, actions)
         }))
     };
     batches.into_iter().map(batch).collect()
 }
 
-/// Encodes `outcome`, which counts against `quota` until it has been sent.
-pub(super) fn encode_outcome(outcome: BatchOutcome, quota: &ClientQuota) -> Outcome {
+pub(super) fn encode_outcome(outcome: BatchOutcome) -> Outcome {
     let value = match outcome {
         BatchOutcome::Done(replies) => Value::Array(replies),
         BatchOutcome::WatchFailed => Value::NullArray,
@@ -85,12 +86,12 @@ pub(super) fn encode_outcome(outcome: BatchOutcome, quota: &ClientQuota) -> Outc
     };
     let mut encoded = Vec::new();
     blocking_if(reply_bytes(&value) > INLINE_BYTES_MAX, || encode(value, &mut encoded));
-    Outcome { reason: None, value: quota.track(encoded.into()) }
+    Outcome { reason: None, value: encoded.into() }
 }
 
-/// Decodes an outcome that `node` has sent.
-pub(super) fn decode_outcome(Outcome { reason, mut value }: Outcome, node: u64) -> BatchOutcome {
-    let outcome = match reason {
+/// Returns `None` if the outcome is malformed.
+pub(super) fn decode_outcome(Outcome { reason, mut value }: Outcome) -> Option<BatchOutcome> {
+    match reason {
         Some(reason) => Reason::try_from(reason)
             .ok()
             .map(|reason| BatchOutcome::Failed(Error::new(reason, String::from_utf8_lossy(&value)))),
@@ -100,13 +101,7 @@ pub(super) fn decode_outcome(Outcome { reason, mut value }: Outcome, node: u64) 
             Some(Value::Replies(mut replies)) => replies.pop().map(BatchOutcome::Aborted),
             _ => None,
         },
-    };
-    outcome.unwrap_or_else(|| unknown_outcome(node))
-}
-
-pub(super) fn unknown_outcome(node: u64) -> BatchOutcome {
-    let message = format!("the request was forwarded to node {node}, which has not answered");
-    BatchOutcome::Failed(Error::new(Reason::OutcomeUnknown, message))
+    }
 }
 
 fn encode(value: Value, out: &mut Vec<u8>) {
@@ -199,11 +194,10 @@ mod tests {
             Value::Push(vec![Value::Map(pair()), Value::NestedMap(pair()), Value::Pairs(pair())]),
             (0..100).fold(Value::bulk(""), |inner, _| Value::Array(vec![inner])),
         ];
-        let quota = ClientQuota::standalone();
-        let encoded = encode_outcome(BatchOutcome::Done(replies.clone()), &quota).value;
+        let encoded = encode_outcome(BatchOutcome::Done(replies.clone())).value;
         for length in 0..encoded.len() {
             let truncated = Outcome { reason: None, value: encoded.slice(..length) };
-            assert_eq!(decode_outcome(truncated, 2), unknown_outcome(2));
+            assert_eq!(decode_outcome(truncated), None);
         }
         for outcome in [
             BatchOutcome::Done(replies),
@@ -211,7 +205,7 @@ mod tests {
             BatchOutcome::Aborted(Value::error("ERR killed")),
             BatchOutcome::Failed(Error::new(Reason::DiskFull, "full")),
         ] {
-            assert_eq!(decode_outcome(encode_outcome(outcome.clone(), &quota), 2), outcome);
+            assert_eq!(decode_outcome(encode_outcome(outcome.clone())), Some(outcome));
         }
     }
 }

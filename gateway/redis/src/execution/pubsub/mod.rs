@@ -23,7 +23,7 @@ use flotilla_proto::redis_v1::Publication;
 pub(crate) use self::outbox::Outbox;
 pub(crate) use self::subscriber::Subscriber;
 pub(crate) use self::subscriptions::Subscriptions;
-use super::batch::{AtomicBatch, BatchOutcome, reply_bytes};
+use super::batch::{AtomicBatch, BatchOutcome};
 use crate::overlay::effects::message_bytes;
 use crate::resp::value::Value;
 
@@ -59,11 +59,8 @@ pub(crate) async fn send_published(
     }
     let Some(batch) = batches.first().filter(|_| !messages.is_empty()) else { return };
     let _memory = batch.call.quota.acquire_memory(messages.iter().map(message_bytes).sum());
-    let waiting = outcomes.iter().map(|outcome| match outcome {
-        BatchOutcome::Done(replies) => replies.iter().map(reply_bytes).sum::<usize>(),
-        _ => 0,
-    });
-    let _replies_memory = batch.call.quota.acquire_memory(waiting.sum());
+    let _replies_memory =
+        batch.call.quota.acquire_memory(outcomes.iter().map(BatchOutcome::reply_bytes).sum());
     for ((index, action), receivers) in origins.into_iter().zip(outbox.send(messages).await) {
         if let BatchOutcome::Done(replies) = &mut outcomes[index]
             && batches[index].actions[action].script.is_none()

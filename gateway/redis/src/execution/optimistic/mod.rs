@@ -23,31 +23,37 @@
 //! An attempt keeps no value from an earlier one, and no batch joins after the first read. Every read is
 //! therefore made between the request and the reply of each batch.
 
+mod commit;
+mod load;
+
 use std::collections::HashMap;
 use std::mem::take;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Code, Reply};
 use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
+use flotilla_proto::kv_v1::Txn;
 use flotilla_proto::kv_v1::op::{Get, Kind};
 use flotilla_resources::blocking::{blocking_if, poll_blocking_if};
 use flotilla_server::quota::{ClientQuota, MemoryPermit};
 use flotilla_types::limits::TXN_OPS_MAX;
-use futures::future::try_join_all;
+use futures::future::{try_join, try_join_all};
 use futures::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep};
 
 use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::blocking::Served;
-use super::executor::Work;
-use super::executor::{Executor, contended, is_worth_splitting, may_be_caused_by_one_part};
+use super::executor::{Executor, Work};
+use super::forwarding::{self, Receipts};
 use super::large;
 use super::lister::Lister;
 use super::pubsub;
-use super::retry::{Conflict, EXPIRIES_BEFORE_PAUSE, HORIZON_MAX, Losses, Retry, Step, next_step};
+use super::retry::{
+    self, Conflict, Failure, HORIZON_MAX, Losses, Retry, Step, contended, may_be_caused_by_one_part,
+};
 use crate::overlay::forecast::Forecast;
 use crate::overlay::limits::{LARGE_TIME_MAX, Limits};
 use crate::overlay::working_memory::Meter;
@@ -60,10 +66,6 @@ const SHARED_RUNS_MAX: usize = 8;
 const VALIDATED_RUNS_MAX: usize = 4;
 /// The runs of an attempt after which a script that reads the time and still finds new keys needs a forecast.
 const RUNS_BEFORE_FORECAST: usize = 8;
-/// The pages of one read, and the keys of one read of a large request. More would take long at the leader.
-const READ_KEYS_MAX: usize = 4096;
-/// How many such reads are in flight.
-const CONCURRENT_READS_MAX: usize = 2;
 /// The shortest wait for keys to expire in a shard with a slower clock.
 const LAG_PAUSE_MIN: Duration = Duration::from_millis(5);
 
@@ -74,6 +76,8 @@ pub(crate) struct Execution<'a> {
     /// Whether the execution may end without outcomes, so that its batches are
     /// [forwarded](super::forwarding).
     pub may_move: bool,
+    /// Set once the execution waits or runs as a large request.
+    pub has_become_large: Option<&'a AtomicBool>,
     /// Whether the latest load has found a key contended.
     has_found_contention: bool,
     /// The versions that the previous attempt has observed. A key that has another one now is contended.
@@ -91,10 +95,12 @@ pub(crate) struct Execution<'a> {
     memory: Vec<MemoryPermit>,
     /// Each run starts with a copy of it.
     meter: Meter,
-    /// Set once the only batch has exceeded the ordinary limits.
+    /// Whether the only batch has exceeded the ordinary limits.
     is_large: bool,
     reservation: Option<KeyReservation>,
     lister: Lister,
+    /// Those of the forwarded windows that the latest run has written for.
+    receipts: Receipts,
     losses: Losses,
     /// Whether the previous attempt wrote nothing, although its commands may write.
     was_read_only: bool,
@@ -112,6 +118,7 @@ impl<'a> Execution<'a> {
         Self {
             served: Served::default(),
             may_move: false,
+            has_become_large: None,
             has_found_contention: false,
             earlier_versions: HashMap::new(),
             executor,
@@ -125,6 +132,7 @@ impl<'a> Execution<'a> {
             is_large: false,
             reservation: None,
             lister: Lister::default(),
+            receipts: Receipts::default(),
             losses: Losses::default(),
             was_read_only: false,
             runs: 0,
@@ -157,41 +165,55 @@ impl<'a> Execution<'a> {
     async fn attempt_until_decided(&mut self) -> Vec<BatchOutcome> {
         let error = loop {
             let started = Instant::now();
-            match Box::pin(self.attempt()).await {
+            let step = match Box::pin(self.attempt()).await {
                 Ok(Some(outcomes)) => return outcomes,
-                Ok(None) => match self.step_after_conflict(started) {
-                    Step::TimeOut => break self.timeout_error(),
-                    Step::Halve => {
-                        self.halve();
-                        self.replace_overlay(self.overlay.cleared());
-                    }
-                    Step::Retry(retry) => self.prepare_retry(retry).await,
-                },
-                Err(error) if self.needs_large_limits(&error) => {
+                Ok(None) => self.step_after_conflict(started),
+                Err(error) => retry::after_error(error, self.failure(started.elapsed())),
+            };
+            match step {
+                Step::Fail(error) => break error,
+                Step::TimeOut => break self.timeout_error(),
+                Step::BecomeLarge => {
                     if let Err(error) = Box::pin(self.become_large()).await {
                         break error;
                     }
                 }
-                Err(error) if self.batches.len() > 1 && is_worth_splitting(&error, started) => {
-                    self.halve();
-                    self.replace_overlay(self.overlay.cleared());
-                }
-                Err(error) if self.may_be_caused_by_blocked_client(&error, started) => {
+                Step::ServeNoOthers => {
                     self.served = Served::default();
                     self.replace_overlay(self.overlay.cleared());
                 }
-                Err(error) => break error,
+                Step::Halve => {
+                    self.halve();
+                    self.replace_overlay(self.overlay.cleared());
+                }
+                Step::Retry(retry) => self.prepare_retry(retry).await,
             }
         };
         vec![BatchOutcome::Failed(error); self.batches.len()]
     }
 
+    /// Describes the attempt that has just failed after `duration`.
+    fn failure(&self, duration: Duration) -> Failure {
+        Failure {
+            has_several_batches: self.batches.len() > 1,
+            is_large: self.is_large,
+            serves_blocked_clients: !self.served.is_empty(),
+            serves_other_keys: self.served.needs_other_keys(),
+            duration,
+        }
+    }
+
     fn needs_large_limits(&self, error: &Error) -> bool {
-        error.reason == Reason::TooLarge && self.batches.len() == 1 && !self.is_large
+        retry::needs_large_limits(error, self.failure(Duration::ZERO))
     }
 
     /// Waits for the memory of a large request, and prepares its first attempt.
     async fn become_large(&mut self) -> Result<(), Error> {
+        if self.first.forwarded.is_some() {
+            // Its sender would take it back before it ends.
+            return Err(forwarding::declined());
+        }
+        self.has_become_large.inspect(|it| it.store(true, Ordering::Relaxed));
         // The request that runs now may be waiting for what this one holds.
         self.served.reset();
         self.reservation = None;
@@ -209,18 +231,12 @@ impl<'a> Execution<'a> {
         Ok(())
     }
 
-    fn may_be_caused_by_blocked_client(&self, error: &Error, attempt_started: Instant) -> bool {
-        !self.served.is_empty()
-            && !error.is_outcome_unknown()
-            && (self.served.needs_other_keys() || is_worth_splitting(error, attempt_started))
-    }
-
     fn step_after_conflict(&mut self, attempt_started: Instant) -> Step {
         self.executor.count(Work::Conflict);
         if batch::may_write(self.batches) {
             self.earlier_versions = self.overlay.observed_versions().collect();
         }
-        next_step(self.losses, &self.conflict(attempt_started))
+        retry::after_conflict(self.losses, &self.conflict(attempt_started))
     }
 
     /// Describes the attempt that has just conflicted.
@@ -235,6 +251,7 @@ impl<'a> Execution<'a> {
             has_lost_to_expiry: overlay.has_seen_overdue_key()
                 || overlay.forecast().is_some_and(Forecast::expects_expiry)
                 || overlay.has_key_expiring_within(attempt_started.elapsed()),
+            must_hold_keys: self.must_hold_keys(),
             has_read_time: overlay.has_observed_time(),
             is_behind_time: self.is_behind_time(),
             round_time: self.round_time,
@@ -246,9 +263,6 @@ impl<'a> Execution<'a> {
 
     async fn prepare_retry(&mut self, retry: Retry) {
         self.losses = retry.losses;
-        if self.must_hold_keys() {
-            self.losses.expiries = EXPIRIES_BEFORE_PAUSE;
-        }
         if !retry.serves_blocked_clients {
             self.served = Served::default();
         }
@@ -323,6 +337,7 @@ impl<'a> Execution<'a> {
             // What the batch has tried to load or to write depends on what it has read.
             Err(error) if self.batches.len() == 1 && may_be_caused_by_one_part(&error) => {
                 self.overlay.discard_writes();
+                self.receipts = Receipts::default();
                 if self.commit(&[]).await? {
                     return Err(error);
                 }
@@ -334,17 +349,10 @@ impl<'a> Execution<'a> {
         for batch in self.batches.iter().filter(|batch| !batch.watches.is_empty()) {
             checks.push(self.check_watches(batch));
         }
-        try_join_all(checks).await?;
+        let receipts = self.receipts.check(self.executor.gateway(), self.call());
+        try_join(try_join_all(checks), Box::pin(receipts)).await?;
         let have_all_failed = self.batches.iter().all(|batch| batch.has_failed_watch.load(Ordering::Relaxed));
         Ok(have_all_failed.then(|| vec![BatchOutcome::WatchFailed; self.batches.len()]))
-    }
-
-    async fn check_watches(&self, batch: &AtomicBatch) -> Result<(), Error> {
-        // Each check counts against its own connection.
-        let call = Call { quota: batch.call.quota.clone(), ..self.call().clone() };
-        let reply = self.executor.send_txn(&call, txn(batch.watches.clone(), Vec::new())).await?;
-        batch.has_failed_watch.fetch_or(reply.code() == Code::CompareFailed, Ordering::Relaxed);
-        Ok(())
     }
 
     async fn run_and_commit(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
@@ -382,6 +390,7 @@ impl<'a> Execution<'a> {
         let mut run_started: Option<Instant> = None;
         self.runs = 0;
         self.round_time = None;
+        self.receipts = Receipts::default();
         loop {
             let has_found_keys = self.overlay.has_missing_keys();
             let started = Instant::now();
@@ -408,11 +417,15 @@ impl<'a> Execution<'a> {
                 return Ok(None);
             }
             if let Some(outcomes) = outcomes.take().filter(|_| self.overlay.is_run_valid()) {
-                if !self.overlay.reload_lagging_keys() {
+                if self.overlay.reload_lagging_keys() {
+                    sleep(LAG_PAUSE_MIN.max(self.started.elapsed() / 4)).await;
+                    continue;
+                }
+                // Otherwise a forwarded window is declined, and the others run again without it.
+                if let Some(receipts) = Receipts::of_run(self.batches, &outcomes, &self.served) {
+                    self.receipts = receipts;
                     return Ok(Some(outcomes));
                 }
-                sleep(LAG_PAUSE_MIN.max(self.started.elapsed() / 4)).await;
-                continue;
             }
             // A failure decides nothing, because the next run may not need the same keys.
             if (1..=VALIDATED_RUNS_MAX).contains(&self.runs)
@@ -455,7 +468,7 @@ impl<'a> Execution<'a> {
             self.overlay.meter = self.meter.clone();
             self.served.reset();
             let outcomes;
-            let run = self.executor.run_batches(
+            let run = self.executor.runner().run(
                 take(&mut self.overlay),
                 take(&mut self.served),
                 self.batches,
@@ -489,148 +502,6 @@ impl<'a> Execution<'a> {
         self.overlay.may_guess()
             && self.batches.len() == 1
             && (may_guess_pages || batch::has_script(self.batches))
-    }
-
-    /// Loads the keys that the overlay misses, and returns the size of their values.
-    async fn load(&mut self) -> Result<usize, Error> {
-        self.overlay.check_load_limit()?;
-        let prefixes = self.overlay.listing.take_missing();
-        if !prefixes.is_empty() {
-            let Overlay { listing, limits, .. } = &mut self.overlay;
-            let (gateway, call) = (self.executor.gateway(), &self.first.call);
-            let before = listing.memory_bytes();
-            Box::pin(self.lister.scan(gateway, call, prefixes, listing, limits, self.deadline)).await?;
-            self.count_memory(self.overlay.listing.memory_bytes() - before);
-        }
-        let missing = self.overlay.take_missing_keys();
-        if missing.is_empty() {
-            return Ok(0);
-        }
-        self.count_memory(missing.iter().map(|(key, _)| key.len()).sum());
-        let executor = self.executor;
-        let call = self.call_for_load();
-        // The metadata row stands for the pages of a collection, in reservations and in validations.
-        let keys = missing.iter().filter(|(_, need)| !matches!(need, Need::Page(_)));
-        let keys: Vec<Bytes> = keys.map(|(key, _)| key.clone()).collect();
-        let key_count = keys.len();
-        executor.count(Work::Load);
-        if let Some(reservation) = self.reservation.as_mut().filter(|_| key_count > 0) {
-            match self.is_large {
-                true => large::reserve(reservation, keys, self.losses, self.deadline).await,
-                false => reservation.acquire(keys, self.deadline).await,
-            }
-        }
-        let is_small = missing.len() <= TXN_OPS_MAX;
-        if key_count > 1 && is_small && (self.was_read_only || !batch::may_write(self.batches)) {
-            // One atomic read costs less than a load from each group and a validation, and cannot conflict.
-            let gets =
-                missing.iter().map(|(key, _)| Kind::Get(Get { key: key.clone(), any_type: true })).collect();
-            match executor.send_txn(&call, txn(Vec::new(), gets)).await {
-                Ok(reply) => return self.add(missing.into_iter().zip(reply.results).collect()),
-                Err(error) if error.reason == Reason::TooLarge => {}
-                Err(error) => return Err(error),
-            }
-        }
-        let mut bytes = 0;
-        let gateway = executor.gateway();
-        let mut reads = if missing.len() <= READ_KEYS_MAX || key_count == missing.len() && !self.is_large {
-            gateway.load(&call, missing)
-        } else {
-            let parts: Vec<_> =
-                missing.chunks(READ_KEYS_MAX).map(|it| gateway.load(&call, it.to_vec())).collect();
-            stream::iter(parts).flatten_unordered(CONCURRENT_READS_MAX).boxed()
-        };
-        while let Some(gets) = reads.next().await {
-            bytes += self.add(gets?)?;
-        }
-        Ok(bytes)
-    }
-
-    /// Adds the results of one atomic read to the overlay, and returns the size of the values that it keeps.
-    fn add(&mut self, mut gets: Vec<((Bytes, Need), Reply)>) -> Result<usize, Error> {
-        self.overlay.apply_forecast(gets.iter_mut().map(|(_, reply)| reply), self.executor.now_ms());
-        for ((key, _), reply) in &gets {
-            let version = reply.value.as_ref().map_or(0, |_| reply.version);
-            let has_changed = self.earlier_versions.remove(key).is_some_and(|earlier| earlier != version);
-            if has_changed || reply.polling_node != 0 {
-                self.executor.forwarding().mark(key, reply.polling_node);
-                self.has_found_contention = true;
-            }
-        }
-        let bytes = self.overlay.load(gets)?;
-        self.count_memory(bytes);
-        Ok(bytes)
-    }
-
-    /// Counts `bytes` against the connection, unless the permit of a large request covers them.
-    fn count_memory(&mut self, bytes: usize) {
-        if !self.is_large {
-            self.memory.extend(self.first.call.quota.acquire_memory(bytes));
-        }
-    }
-
-    /// A large request has its memory, so its reads must not wait for that of its connection.
-    fn call_for_load(&self) -> Call {
-        let call = self.call().clone();
-        if self.is_large { Call { quota: ClientQuota::standalone(), ..call } } else { call }
-    }
-
-    /// Commits the overlay, and returns whether its comparisons held. This has a time limit of its own,
-    /// because running out of time would leave its outcome unknown. It compares the watches of all batches
-    /// but those whose watches have failed according to `outcomes`.
-    async fn commit(&mut self, outcomes: &[BatchOutcome]) -> Result<bool, Error> {
-        // The comparisons would miss this if the key is held, or if there are none.
-        if self.overlay.has_seen_overdue_key() {
-            return Ok(false);
-        }
-        if let Some(forecast) = self.overlay.forecast()
-            && !Box::pin(self.wait_for(forecast)).await
-        {
-            return Ok(false);
-        }
-        let mut watches = if self.overlay.listing.is_observed { self.lister.compares() } else { Vec::new() };
-        for (index, batch) in self.batches.iter().enumerate() {
-            if outcomes.get(index) != Some(&BatchOutcome::WatchFailed) {
-                watches.extend_from_slice(&batch.watches);
-            }
-        }
-        let random = &*self.executor.gateway().env().random;
-        let txn = blocking_if(self.is_large, || self.overlay.to_txn(&watches, random));
-        let Some(mut txn) = txn else { return Ok(true) };
-        if self.executor.gateway().topology().config.cluster_version
-            >= flotilla_types::cluster_version::SECOND
-        {
-            self.overlay.mark_consuming_puts(&mut txn);
-        }
-        if self.has_undeclared_writer() {
-            self.overlay.record_hints(&txn, self.first.call.caller.account());
-        }
-        if !self.is_large {
-            return self.executor.commit(self.call(), txn).await;
-        }
-        self.executor.gateway().mark_as_large(&mut txn);
-        poll_blocking_if(true, Box::pin(self.executor.commit(self.call(), txn))).await
-    }
-
-    /// Waits for the time of `forecast`, and advances the holds to it. Returns false if the clock went back.
-    async fn wait_for(&self, forecast: &Forecast) -> bool {
-        loop {
-            let remaining = forecast.remaining(self.executor.now_ms());
-            if remaining.is_zero() {
-                break;
-            }
-            if remaining > forecast.horizon() {
-                return false;
-            }
-            sleep(remaining).await;
-        }
-        if let Some(reservation) = &self.reservation
-            && let Some(time_ms) = forecast.shard_time_ms()
-        {
-            let keys: Vec<Bytes> = self.overlay.loaded_keys().cloned().collect();
-            reservation.advance_holds(keys, time_ms, self.deadline).await;
-        }
-        true
     }
 
     fn call(&self) -> &Call {

@@ -1,0 +1,107 @@
+//! The commit of an attempt, and the search for the comparison that has failed.
+
+use std::collections::HashMap;
+use std::mem::take;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_client::{Code, Reply};
+use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
+use flotilla_proto::kv_v1::Txn;
+use flotilla_proto::kv_v1::op::{Get, Kind};
+use flotilla_resources::blocking::{blocking_if, poll_blocking_if};
+use flotilla_server::quota::{ClientQuota, MemoryPermit};
+use flotilla_types::limits::TXN_OPS_MAX;
+use futures::future::{try_join, try_join_all};
+use futures::stream::{self, StreamExt};
+use tokio::time::{Instant, sleep};
+
+use super::Execution;
+use crate::execution::batch::{self, AtomicBatch, BatchOutcome};
+use crate::execution::blocking::Served;
+use crate::execution::executor::{Executor, Work};
+use crate::execution::forwarding::{self, Receipts};
+use crate::execution::large;
+use crate::execution::lister::Lister;
+use crate::execution::pubsub;
+use crate::execution::retry::{
+    self, Conflict, Failure, HORIZON_MAX, Losses, Retry, Step, contended, may_be_caused_by_one_part,
+};
+use crate::overlay::forecast::Forecast;
+use crate::overlay::limits::{LARGE_TIME_MAX, Limits};
+use crate::overlay::working_memory::Meter;
+use crate::overlay::{Need, Overlay, txn};
+
+impl Execution<'_> {
+    /// Commits the overlay, and returns whether its comparisons held. This has a time limit of its own,
+    /// because running out of time would leave its outcome unknown. It compares the watches of all batches
+    /// but those whose watches have failed according to `outcomes`.
+    pub(super) async fn commit(&mut self, outcomes: &[BatchOutcome]) -> Result<bool, Error> {
+        // The comparisons would miss this if the key is held, or if there are none.
+        if self.overlay.has_seen_overdue_key() {
+            return Ok(false);
+        }
+        if let Some(forecast) = self.overlay.forecast()
+            && !Box::pin(self.wait_for(forecast)).await
+        {
+            return Ok(false);
+        }
+        let mut watches = if self.overlay.listing.is_observed { self.lister.compares() } else { Vec::new() };
+        for (index, batch) in self.batches.iter().enumerate() {
+            if outcomes.get(index) != Some(&BatchOutcome::WatchFailed) {
+                watches.extend_from_slice(&batch.watches);
+            }
+        }
+        let random = &*self.executor.gateway().env().random;
+        let txn = blocking_if(self.is_large, || self.overlay.to_txn(&watches, random));
+        let Some(mut txn) = txn else { return Ok(true) };
+        if self.has_undeclared_writer() {
+            self.overlay.record_hints(&txn, self.first.call.caller.account());
+        }
+        self.receipts.add_to(&mut txn);
+        self.overlay.mark_consuming_puts(&mut txn);
+        let Some(results) = self.send(txn).await? else { return Ok(false) };
+        self.receipts.record(&results);
+        Ok(true)
+    }
+
+    /// Calls [`Executor::commit`].
+    async fn send(&self, mut txn: Txn) -> Result<Option<Vec<Reply>>, Error> {
+        if !self.is_large {
+            return self.executor.commit(self.call(), txn).await;
+        }
+        self.executor.gateway().mark_as_large(&mut txn);
+        poll_blocking_if(true, Box::pin(self.executor.commit(self.call(), txn))).await
+    }
+
+    /// Waits for the time of `forecast`, and advances the holds to it. Returns false if the clock went back.
+    async fn wait_for(&self, forecast: &Forecast) -> bool {
+        loop {
+            let remaining = forecast.remaining(self.executor.now_ms());
+            if remaining.is_zero() {
+                break;
+            }
+            if remaining > forecast.horizon() {
+                return false;
+            }
+            sleep(remaining).await;
+        }
+        if let Some(reservation) = &self.reservation
+            && let Some(time_ms) = forecast.shard_time_ms()
+        {
+            let keys: Vec<Bytes> = self.overlay.loaded_keys().cloned().collect();
+            reservation.advance_holds(keys, time_ms, self.deadline).await;
+        }
+        true
+    }
+
+    pub(super) async fn check_watches(&self, batch: &AtomicBatch) -> Result<(), Error> {
+        // Each check counts against its own connection.
+        let call = Call { quota: batch.call.quota.clone(), ..self.call().clone() };
+        let reply = self.executor.send_txn(&call, txn(batch.watches.clone(), Vec::new())).await?;
+        batch.has_failed_watch.fetch_or(reply.code() == Code::CompareFailed, Ordering::Relaxed);
+        Ok(())
+    }
+}
