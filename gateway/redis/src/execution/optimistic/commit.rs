@@ -1,38 +1,18 @@
 //! The commit of an attempt, and the search for the comparison that has failed.
 
-use std::collections::HashMap;
-use std::mem::take;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use flotilla_client::{Code, Reply};
-use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
+use flotilla_gateway::{Call, Error};
 use flotilla_proto::kv_v1::Txn;
-use flotilla_proto::kv_v1::op::{Get, Kind};
 use flotilla_resources::blocking::{blocking_if, poll_blocking_if};
-use flotilla_server::quota::{ClientQuota, MemoryPermit};
-use flotilla_types::limits::TXN_OPS_MAX;
-use futures::future::{try_join, try_join_all};
-use futures::stream::{self, StreamExt};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::Execution;
-use crate::execution::batch::{self, AtomicBatch, BatchOutcome};
-use crate::execution::blocking::Served;
-use crate::execution::executor::{Executor, Work};
-use crate::execution::forwarding::{self, Receipts};
-use crate::execution::large;
-use crate::execution::lister::Lister;
-use crate::execution::pubsub;
-use crate::execution::retry::{
-    self, Conflict, Failure, HORIZON_MAX, Losses, Retry, Step, contended, may_be_caused_by_one_part,
-};
+use crate::execution::batch::{AtomicBatch, BatchOutcome};
 use crate::overlay::forecast::Forecast;
-use crate::overlay::limits::{LARGE_TIME_MAX, Limits};
-use crate::overlay::working_memory::Meter;
-use crate::overlay::{Need, Overlay, txn};
+use crate::overlay::txn;
 
 impl Execution<'_> {
     /// Commits the overlay, and returns whether its comparisons held. This has a time limit of its own,

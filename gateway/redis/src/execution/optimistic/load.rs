@@ -1,37 +1,16 @@
 //! The loads of an attempt: the keys, pages and listings that its overlay misses.
 
-use std::collections::HashMap;
-use std::mem::take;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-
 use bytes::Bytes;
-use flotilla_client::{Code, Reply};
-use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
-use flotilla_proto::kv_v1::Txn;
+use flotilla_client::Reply;
+use flotilla_gateway::{Call, Error, Reason};
 use flotilla_proto::kv_v1::op::{Get, Kind};
-use flotilla_resources::blocking::{blocking_if, poll_blocking_if};
-use flotilla_server::quota::{ClientQuota, MemoryPermit};
+use flotilla_server::quota::ClientQuota;
 use flotilla_types::limits::TXN_OPS_MAX;
-use futures::future::{try_join, try_join_all};
 use futures::stream::{self, StreamExt};
-use tokio::time::{Instant, sleep};
 
 use super::Execution;
-use crate::execution::batch::{self, AtomicBatch, BatchOutcome};
-use crate::execution::blocking::Served;
-use crate::execution::executor::{Executor, Work};
-use crate::execution::forwarding::{self, Receipts};
-use crate::execution::large;
-use crate::execution::lister::Lister;
-use crate::execution::pubsub;
-use crate::execution::retry::{
-    self, Conflict, Failure, HORIZON_MAX, Losses, Retry, Step, contended, may_be_caused_by_one_part,
-};
-use crate::overlay::forecast::Forecast;
-use crate::overlay::limits::{LARGE_TIME_MAX, Limits};
-use crate::overlay::working_memory::Meter;
+use crate::execution::executor::Work;
+use crate::execution::{batch, large};
 use crate::overlay::{Need, Overlay, txn};
 
 /// The pages of one read, and the keys of one read of a large request. More would take long at the leader.

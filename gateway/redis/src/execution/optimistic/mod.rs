@@ -33,15 +33,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::{Code, Reply};
 use flotilla_gateway::{Call, Error, KeyReservation, Reason, TIMEOUT_DEFAULT};
-use flotilla_proto::kv_v1::Txn;
-use flotilla_proto::kv_v1::op::{Get, Kind};
-use flotilla_resources::blocking::{blocking_if, poll_blocking_if};
-use flotilla_server::quota::{ClientQuota, MemoryPermit};
-use flotilla_types::limits::TXN_OPS_MAX;
+use flotilla_server::quota::MemoryPermit;
 use futures::future::{try_join, try_join_all};
-use futures::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep};
 
 use super::batch::{self, AtomicBatch, BatchOutcome};
@@ -57,7 +51,7 @@ use super::retry::{
 use crate::overlay::forecast::Forecast;
 use crate::overlay::limits::{LARGE_TIME_MAX, Limits};
 use crate::overlay::working_memory::Meter;
-use crate::overlay::{Need, Overlay, txn};
+use crate::overlay::{Need, Overlay};
 
 /// The runs after which an attempt halves its batches with each further run. A script that finds its keys one
 /// by one then does not repeat the work of all others.
@@ -386,7 +380,7 @@ impl<'a> Execution<'a> {
     async fn run(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
         self.prepare_overlay();
         let mut deadline = Instant::now() + TIMEOUT_DEFAULT;
-        let mut outcomes = None;
+        let mut outcomes: Option<Vec<BatchOutcome>> = None;
         let mut run_started: Option<Instant> = None;
         self.runs = 0;
         self.round_time = None;
