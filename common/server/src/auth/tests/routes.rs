@@ -114,7 +114,10 @@ fn table_lists_each_rpc_exactly_once() {
     }
     let declared: BTreeSet<String> = expected_ranks().into_keys().collect();
     let differing: Vec<_> = declared.symmetric_difference(&listed).collect();
-    assert!(differing.is_empty(), "server/src/auth/table.rs and the .proto files differ in {differing:?}");
+    assert!(
+        differing.is_empty(),
+        "common/server/src/auth/table.rs and the .proto files differ in {differing:?}"
+    );
 }
 
 #[tokio::test]
