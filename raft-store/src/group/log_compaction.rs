@@ -257,7 +257,6 @@ pub(super) mod tests {
     use flotilla_env::Environment;
     use flotilla_types::{ClusterId, ConfigNum, GroupId, MemberId, NodeId};
 
-    use super::PurgeOutcome;
     use crate::state::dir::TEMP_PREFIX;
     use crate::test_machine::{FILL, PUT, TestKv, command};
     use crate::{Group, GroupLimits, GroupOptions, Peer, ReplicaId, Store, StoreOptions};

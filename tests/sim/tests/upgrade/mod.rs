@@ -11,7 +11,6 @@ use flotilla_sim::net::address;
 use flotilla_sim::plan::SimPlan;
 use flotilla_sim::upgrade::{PREVIOUS, finalize_unchecked, replica_versions, restart_as};
 use flotilla_sim::world::World;
-use flotilla_types::GroupId;
 use flotilla_types::cluster_version::{SUPPORTED, SupportedVersions};
 use tokio::time::sleep;
 
