@@ -162,7 +162,9 @@ const fn sim_flags(bug: Mutant) -> &'static str {
         Mutant::WakeUpLost | Mutant::TimeoutDropsPop | Mutant::StalePage | Mutant::PagesLeak => {
             "--redis --no-faults --migrates false --clients 1 --txn-clients 0 --admins 0 --faults-ms 3000"
         }
-        Mutant::ForwardWithoutId => "--redis --migrates false --with pause,partition",
+        Mutant::ForwardWithoutId => {
+            "--redis --no-faults --migrates false --clients 1 --txn-clients 0 --admins 0 --faults-ms 500 --failovers 3"
+        }
         // Needs groups that answer at different times, with dependent writes in between.
         Mutant::CutIgnoresCounters => {
             chain_flags!("restore --classes failpoints --with failpoints --shards 6")
