@@ -27,6 +27,7 @@
 use std::time::Duration;
 
 use flotilla_gateway::{Error, Reason, TIMEOUT_DEFAULT};
+use flotilla_proto::kv_v1::RefusalCause;
 use tokio::time::Instant;
 
 use super::batch::BatchOutcome;
@@ -85,6 +86,8 @@ pub(super) struct Conflict {
     pub round_time: Option<Duration>,
     /// The horizon that its forecast suggests for the next one, if it had one.
     pub suggested_horizon: Option<Duration>,
+    /// How long it has waited for its reservations and its commit.
+    pub waited: Duration,
     /// The time since the first attempt began.
     pub elapsed: Duration,
     /// The time until it is too late to begin another.
@@ -177,7 +180,6 @@ pub(super) fn after_execution(result: Result<Vec<BatchOutcome>, Delay>, waited: 
 pub(super) fn drop_failures_of_home(outcomes: &mut Vec<BatchOutcome>, duration: Option<Duration>) {
     let is_outage = |error: &Error| {
         matches!(error.reason, Reason::Unavailable | Reason::ReadOnly)
-            && !error.is_key_held()
             && duration.is_some_and(|duration| duration >= LONG_WAIT)
     };
     let may_succeed_here = |error: &Error| !error.is_outcome_unknown() && !is_outage(error);
@@ -235,7 +237,9 @@ pub(super) fn contended() -> Error {
 /// Returns the step after `conflict`, which follows the `earlier` losses.
 pub(super) fn after_conflict(earlier: Losses, conflict: &Conflict) -> Step {
     if conflict.time_left.is_zero() {
-        return Step::TimeOut;
+        // The request for which it has waited so long has ended by changing its keys.
+        let held = || Step::Fail(Error { cause: RefusalCause::KeyHeld, ..contended() });
+        return if conflict.waited >= LONG_WAIT { held() } else { Step::TimeOut };
     }
     if conflict.has_several_batches && earlier.conflicts >= SHARED_CONFLICTS_MAX {
         return Step::Halve;
@@ -289,6 +293,7 @@ mod tests {
         for _ in 0..count {
             let retry = match after_conflict(losses, &conflict) {
                 Step::TimeOut => return "time out".to_owned(),
+                Step::Fail(error) if error.is_key_held() => return "key held".to_owned(),
                 Step::Halve => return "halve".to_owned(),
                 Step::Retry(retry) => retry,
                 other => panic!("{other:?}"),
@@ -317,6 +322,7 @@ mod tests {
         let behind = Conflict { is_behind_time: true, round_time: Some(ms(100)), ..plain };
         for (count, conflict, expected) in [
             (1, Conflict { time_left: Duration::ZERO, ..plain }, "time out"),
+            (1, Conflict { time_left: Duration::ZERO, waited: ms(6000), ..plain }, "key held"),
             (1, plain, "retry, reserve"),
             (7, plain, "retry, reserve"),
             (8, plain, "retry, reserve, serve no others"),

@@ -116,6 +116,12 @@ fn gateway(node: u64, links: Links, cluster_version: u32) -> Gateway {
 
 impl Nodes {
     async fn new(cluster_version: u32) -> Self {
+        let nodes = Self::never_written(cluster_version).await;
+        nodes.store.0.lock().put("other", "v");
+        nodes
+    }
+
+    async fn never_written(cluster_version: u32) -> Self {
         let (store, responses, commands) = (Store::default(), Gate::new(), Gate::new());
         let links = Links { store: store.clone(), home: None, gate: commands.clone() };
         let home = server_on(&gateway(2, links, cluster_version));
@@ -261,6 +267,37 @@ async fn blocked_client_goes_on_waiting_at_its_own_node_when_the_home_fails() {
     nodes.commands.allow(OPEN);
     sleep(Duration::from_secs(30)).await;
     assert_eq!(nodes.run(&["lrange k 0 -1"]).await, "[b]");
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_only_waits_writes_nothing_to_a_new_cluster_and_is_served_once() {
+    for has_home_popped in [true, false] {
+        let nodes = Nodes::never_written(THIRD).await;
+        assert_eq!(nodes.run(&["blpop k 3"]).await, "nil");
+        let client = nodes.start(&["blpop k 0"]);
+        sleep(Duration::from_millis(500)).await;
+        assert_eq!((nodes.forwards(), nodes.store.0.lock().commits), (2, 0));
+        nodes.responses.allow(0);
+        nodes.commands.allow(if has_home_popped { OPEN } else { 0 });
+        assert_eq!(nodes.run(&["rpush k a b"]).await, "2");
+        assert_eq!(client.await.unwrap(), "[k a]");
+        nodes.store.0.lock().started = Some(tokio::time::Instant::now());
+        sleep(Duration::from_secs(1500)).await;
+        nodes.commands.allow(OPEN);
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(nodes.run(&["lrange k 0 -1"]).await, "[b]");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pops_are_forwarded_on_a_full_disk() {
+    let nodes = Nodes::new(THIRD).await;
+    assert_eq!(nodes.run(&["rpush k a b"]).await, "2");
+    nodes.store.0.lock().refuses_growth = true;
+    nodes.responses.allow(0);
+    assert_eq!(nodes.run(&["lpop k"]).await, "a");
+    let store = nodes.store.0.lock();
+    assert!(store.rows.iter().any(|(key, row)| is_receipt(key) && row.0.ends_with(b"a")));
 }
 
 #[tokio::test(start_paused = true)]

@@ -41,6 +41,8 @@ pub(super) struct State {
     /// The pages that were put or deleted.
     pub page_writes: u64,
     pub is_disk_full: bool,
+    /// Whether a full disk has used up its allowance for writes that consume data.
+    pub refuses_growth: bool,
     pub times_out_writes: bool,
     /// A key whose puts are refused.
     pub refused_key: Option<Bytes>,
@@ -91,6 +93,7 @@ impl State {
     fn refusal(&self, op: &Op) -> Option<Code> {
         match op.kind.as_ref()? {
             Kind::Txn(txn) => txn.then_ops.iter().find_map(|op| self.refusal(op)),
+            _ if self.refuses_growth && op.may_grow() => Some(Code::DiskFull),
             Kind::Put(_) if self.times_out_writes => Some(Code::Timeout),
             Kind::Put(put) if self.refused_key.as_ref() == Some(&put.key) => Some(Code::DiskFull),
             Kind::Put(_) => (self.is_disk_full && op.adds_data()).then_some(Code::DiskFull),
@@ -160,18 +163,14 @@ impl State {
                         ..Reply::ok()
                     }
                 }
-                None => Reply { code: Code::NoKey.into(), ..Reply::default() },
+                None => Reply { code: Code::NoKey.into(), version: self.version, ..Reply::default() },
             },
             Kind::Put(put) => {
                 self.version += 1;
                 self.rows.insert(put.key.clone(), (put.value.clone(), self.version, put.value_type()));
                 self.expire(&put.key, put.ttl_ms, put.expires_at_ms)
             }
-            Kind::Expire(expire) => {
-                self.version += 1;
-                self.rows.entry(expire.key.clone()).and_modify(|row| row.1 = self.version);
-                self.expire(&expire.key, expire.ttl_ms, expire.expires_at_ms)
-            }
+            Kind::Expire(expire) => self.expire(&expire.key, expire.ttl_ms, expire.expires_at_ms),
             Kind::KeepAlive(keep_alive) => self.expire(&keep_alive.key, keep_alive.ttl_ms, 0),
             Kind::Delete(delete) => {
                 let code = if self.rows.remove(&delete.key).is_some() { Code::Ok } else { Code::NoKey };
@@ -183,7 +182,10 @@ impl State {
             Kind::Txn(txn) if txn.compares.iter().all(|compare| self.holds(compare)) => {
                 Reply { results: txn.then_ops.iter().map(|op| self.apply(op)).collect(), ..Reply::ok() }
             }
-            Kind::Txn(_) => Reply { code: Code::CompareFailed.into(), ..Reply::default() },
+            Kind::Txn(txn) => {
+                let results = txn.else_ops.iter().map(|op| self.apply(op)).collect();
+                Reply { code: Code::CompareFailed.into(), results, ..Reply::default() }
+            }
             other => panic!("unexpected {other:?}"),
         }
     }
@@ -211,7 +213,7 @@ impl State {
     fn holds(&self, compare: &Compare) -> bool {
         let row = self.rows.get(&compare.key);
         match &compare.condition {
-            Some(Condition::Version(version)) => row.is_some_and(|row| row.1 == *version),
+            Some(Condition::Version(version)) => row.map_or(0, |row| row.1) == *version,
             Some(Condition::Unchanged(seen)) => {
                 row.is_some_and(|row| row.1 == seen.version)
                     && self.deadlines.get(&compare.key).is_none_or(|at_ms| *at_ms <= seen.expires_at_ms)

@@ -11,6 +11,7 @@ use flotilla_proto::kv_v1::txn::Condition;
 use flotilla_proto::kv_v1::{Compare, Txn};
 use flotilla_proto::redis_v1::{ReceiptRow, ReceiptValue};
 use flotilla_types::Wire;
+use flotilla_types::limits::VALUE_BYTES_MAX;
 use flotilla_types::mutants::{self, Mutant};
 use futures::TryStreamExt;
 use parking_lot::Mutex;
@@ -23,6 +24,8 @@ use crate::execution::blocking::Served;
 
 /// The size of the replies that a receipt holds. Larger ones would cost more than forwarding saves.
 const REPLY_BYTES_MAX: usize = 1024 * 1024;
+/// The same for a blocked command, nearly all that a value holds. To decline it would cost its place.
+const BLOCKED_REPLY_BYTES_MAX: usize = VALUE_BYTES_MAX - 1024;
 
 /// A window of another node's client.
 pub(crate) struct Forwarded {
@@ -98,7 +101,8 @@ impl Receipts {
         // Messages leave after the commit, so this node could fail in between.
         let has_published = window.iter().any(|batch| batch.effects.lock().published.bytes > 0);
         let reply_bytes = || outcomes.iter().map(BatchOutcome::reply_bytes).sum::<usize>();
-        if has_published || has_written && reply_bytes() > REPLY_BYTES_MAX {
+        let bytes_max = if forwarded.wait.is_some() { BLOCKED_REPLY_BYTES_MAX } else { REPLY_BYTES_MAX };
+        if has_published || has_written && reply_bytes() > bytes_max {
             forwarded.decline();
             return false;
         }
@@ -119,11 +123,13 @@ impl Receipts {
             key: forwarded.receipt.key.clone(),
             condition: Some(Condition::Version(forwarded.receipt.version)),
         }));
+        // A full disk allows pops, and a receipt only replaces the previous replies.
+        let frees_space = !txn.then_ops.iter().any(Op::may_grow);
         txn.then_ops.extend(self.filled().map(|(forwarded, outcomes)| {
-            let ReceiptRow { key, version } = forwarded.receipt.clone();
+            let key = forwarded.receipt.key.clone();
             let outcomes = outcomes.iter().cloned().map(wire::encode_outcome).collect();
-            let value = ReceiptValue { version, outcomes }.to_bytes();
-            Op { kind: Some(Kind::Put(Put { key, value, ttl_ms: TTL_MS, ..Put::default() })) }
+            let value = ReceiptValue { outcomes, ..ReceiptValue::default() }.to_bytes();
+            Op { kind: Some(Kind::Put(Put { key, value, ttl_ms: TTL_MS, frees_space, ..Put::default() })) }
         }));
     }
 
@@ -146,7 +152,7 @@ impl Receipts {
         let mut reads = gateway.load(call, keys);
         while let Some(gets) = reads.try_next().await? {
             for ((_, forwarded), reply) in gets {
-                if reply.value.is_none() || reply.version != forwarded.receipt.version {
+                if reply.value.map_or(0, |_| reply.version) != forwarded.receipt.version {
                     *forwarded.new_version.lock() = Some(0);
                     forwarded.decline();
                 }

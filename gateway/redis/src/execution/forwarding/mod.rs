@@ -23,7 +23,7 @@
 //!     |                              |   the writes and the replies
 //!     |<- replies, version 8 --------|
 //!   or, without an answer:
-//!     |-- take back: read it, and give it a new version -------------> 9
+//!     |-- take back: if it is still 7, empty it, or else read it ----> 8
 //! ```
 //!
 //! The home's commit and the sender's *take-back* are writes of one key, so one of them is first. Either the
@@ -220,7 +220,12 @@ impl Forwarding {
         let Some(first) = window.first() else { return Vec::new() };
         // A shutdown must wait for the response, which may hold popped elements.
         let Ok(_in_flight) = self.gateway.begin(first.call.deadline()).await else { return Vec::new() };
-        let Some(mut receipt) = self.receipts.take(&first.call, route.slot).await else { return Vec::new() };
+        let receipt = self.receipts.take(&first.call, route.slot);
+        let receipt = match wait {
+            Some(wait) => wait.interrupted.run_until_cancelled(receipt).await.flatten(),
+            None => receipt.await,
+        };
+        let Some(mut receipt) = receipt else { return Vec::new() };
         let mut exchange = pin!(self.exchange(route, window, wait, receipt.row()).fuse());
         let answer = tokio::select! {
             biased;
@@ -237,7 +242,8 @@ impl Forwarding {
         tokio::select! {
             biased;
             Ok(Ok(outcomes)) = timeout(limit, receipt.take_back()) => outcomes,
-            // While the group is unavailable or frozen, only the home can tell.
+            // While the group is unavailable or frozen, only the home can tell. Its own time limits, or the
+            // failure of its stream, end this wait.
             Some(answer) = &mut exchange, if !exchange.is_terminated() => answer.outcomes,
             else => {
                 let node = route.node;

@@ -1,13 +1,16 @@
 //! [`Receipt`]: the sender's side of the row that makes a forwarded window take effect at most once.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::{Op, Reply};
+use flotilla_client::{Code, Op, Reply};
 use flotilla_gateway::{Call, Error, Gateway, Memory, Reason};
-use flotilla_proto::kv_v1::op::{Expire, Get, KeepAlive, Kind, Put};
+use flotilla_proto::kv_v1::op::{Get, KeepAlive, Kind, Put};
+use flotilla_proto::kv_v1::txn::Condition;
+use flotilla_proto::kv_v1::{Compare, Txn};
 use flotilla_proto::redis_v1::{ReceiptRow, ReceiptValue};
 use flotilla_server::quota::ClientQuota;
 use flotilla_types::keys::receipt_key;
@@ -31,6 +34,8 @@ const AGE_MAX: Duration = Duration::from_millis(TTL_MS / 2);
 const CREATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// For how long a node tries to take a window back while the receipt's group is unavailable.
 pub(super) const TAKE_BACK_TIMEOUT: Duration = Duration::from_secs(60);
+/// The version of a receipt that is stored only once it is filled or taken back.
+const ABSENT: u64 = 0;
 /// The idle receipts that a node keeps.
 const IDLE_RECEIPTS_MAX: usize = 16 * 1024;
 
@@ -89,42 +94,52 @@ impl Pool {
         let key = receipt_key(slot, u128::from(random.next_u64()) << 64 | u128::from(random.next_u64()));
         let written_at = Instant::now();
         let call = Call { deadline: Some(written_at + CREATE_TIMEOUT), ..call.clone() };
-        let put = Put { key: key.clone(), ttl_ms: TTL_MS, ..Put::default() };
-        let reply = self.execute(&call, Kind::Put(put)).await?;
-        Ok(Row { shard, key, version: reply.version, written_at })
+        // A cluster that has been written to refuses a restore, which workers that only wait must not cause.
+        let write_counter =
+            self.gateway.load_key(&call, Get { key: key.clone(), any_type: false }).await?.version;
+        let version = match write_counter {
+            0 => ABSENT,
+            _ => {
+                self.execute(&call, Kind::Put(Put { key: key.clone(), ttl_ms: TTL_MS, ..Put::default() }))
+                    .await?
+                    .version
+            }
+        };
+        Ok(Row { shard, key, version, written_at })
     }
 
     async fn execute(&self, call: &Call, op: Kind) -> Result<Reply, Error> {
         Box::pin(self.gateway.execute(call, Op { kind: Some(op) }, String::new(), Memory::Preferred)).await
     }
 
-    /// Gives `row` a new version, so that the home cannot commit its window any more. Returns the outcomes
-    /// if it has done so, none if it has not, and `None` if that cannot be found out.
+    /// Empties `row` unless the home has filled it, so that the home cannot commit its window any more.
+    /// Returns the outcomes of what it has committed, or `None` if that cannot be found out.
     async fn take_back(self, call: Call, row: Row) -> Option<Vec<BatchOutcome>> {
         let started = Instant::now();
-        // The value stays, so an attempt with an unknown outcome does not change what the next one finds.
-        let ops = vec![
-            Kind::Get(Get { key: row.key.clone(), any_type: false }),
-            Kind::Expire(Expire { key: row.key.clone(), ttl_ms: TTL_MS, expires_at_ms: 0 }),
-        ];
-        let reply = loop {
-            match self.execute(&call, Kind::Txn(txn(Vec::new(), ops.clone()))).await {
+        // If this put expired, an absent receipt would be valid again. It ends the shard's supply of those.
+        let ttl_ms = if row.version == ABSENT { 0 } else { TTL_MS };
+        let empty = Put { key: row.key.clone(), ttl_ms, frees_space: true, ..Put::default() };
+        let unchanged = Compare { key: row.key.clone(), condition: Some(Condition::Version(row.version)) };
+        let get = Op { kind: Some(Kind::Get(Get { key: row.key.clone(), any_type: false })) };
+        let txn = Txn { else_ops: vec![get], ..txn(vec![unchanged], vec![Kind::Put(empty)]) };
+        let mut reply = loop {
+            match self.execute(&call, Kind::Txn(txn.clone())).await {
                 Ok(reply) => break reply,
                 Err(error) if matches!(error.reason, Reason::ShuttingDown | Reason::Fenced) => return None,
                 Err(_) if started.elapsed() >= TAKE_BACK_TIMEOUT => return None,
                 Err(_) => sleep(RETRY_INTERVAL).await,
             }
         };
-        let [Reply { value, .. }, Reply { version, .. }] = <[_; 2]>::try_from(reply.results).ok()?;
-        // A receipt that has expired tells nothing.
-        let value = ReceiptValue::decode_from(value?).ok()?;
-        let is_filled = value.version == row.version;
-        self.idle.lock().push(Row { version, written_at: started, ..row });
-        if is_filled {
-            value.outcomes.into_iter().map(wire::decode_outcome).collect()
-        } else {
-            Some(Vec::new())
+        let result = reply.results.pop()?;
+        if reply.code() == Code::Ok {
+            if row.version != ABSENT {
+                self.idle.lock().push(Row { version: result.version, written_at: started, ..row });
+            }
+            return Some(Vec::new());
         }
+        // The home has filled it, or an earlier attempt has emptied it. If it has expired, it tells nothing.
+        let value = ReceiptValue::decode_from(result.value?).ok()?;
+        value.outcomes.into_iter().map(wire::decode_outcome).collect()
     }
 }
 
@@ -158,15 +173,17 @@ impl Receipt {
 
     /// Keeps the receipt from expiring, for as long as a command is blocked.
     pub async fn keep_alive<T>(&mut self) -> T {
-        loop {
+        while self.row.version != ABSENT {
             sleep_until(self.row.written_at + AGE_MAX).await;
             let started = Instant::now();
-            let op = KeepAlive { key: self.row.key.clone(), ttl_ms: TTL_MS, expected_version: 0 };
+            let op =
+                KeepAlive { key: self.row.key.clone(), ttl_ms: TTL_MS, expected_version: self.row.version };
             match self.pool.execute(&self.call, Kind::KeepAlive(op)).await {
                 Ok(_) => self.row.written_at = started,
                 Err(_) => sleep(CREATE_TIMEOUT).await,
             }
         }
+        pending().await
     }
 
     /// Returns the receipt to the pool, because the home has finished with its window. `new_version` is that
@@ -174,8 +191,8 @@ impl Receipt {
     pub fn release(mut self, new_version: Option<u64>) {
         self.is_open = false;
         let row = match new_version {
-            None => self.row.clone(),
-            Some(0) => return,
+            None if self.row.version != ABSENT => self.row.clone(),
+            None | Some(0) => return,
             Some(version) => {
                 Row { version, written_at: self.row.written_at.max(self.taken_at), ..self.row.clone() }
             }

@@ -7,7 +7,7 @@ use flotilla_client::{Code, Reply};
 use flotilla_gateway::{Call, Error};
 use flotilla_proto::kv_v1::Txn;
 use flotilla_resources::blocking::{blocking_if, poll_blocking_if};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Execution;
 use crate::execution::batch::{AtomicBatch, BatchOutcome};
@@ -30,7 +30,7 @@ impl Execution<'_> {
         }
         let mut watches = if self.overlay.listing.is_observed { self.lister.compares() } else { Vec::new() };
         for (index, batch) in self.batches.iter().enumerate() {
-            if outcomes.get(index) != Some(&BatchOutcome::WatchFailed) {
+            if outcomes.get(index) != Some(&BatchOutcome::WatchFailed) && !batch.is_declined() {
                 watches.extend_from_slice(&batch.watches);
             }
         }
@@ -42,7 +42,11 @@ impl Execution<'_> {
         }
         self.receipts.add_to(&mut txn);
         self.overlay.mark_consuming_puts(&mut txn);
-        let Some(results) = self.send(txn).await? else { return Ok(false) };
+        let started = Instant::now();
+        let Some(results) = self.send(txn).await? else {
+            self.waited += started.elapsed();
+            return Ok(false);
+        };
         self.receipts.record(&results);
         Ok(true)
     }

@@ -7,6 +7,7 @@ use flotilla_proto::kv_v1::op::{Get, Kind};
 use flotilla_server::quota::ClientQuota;
 use flotilla_types::limits::TXN_OPS_MAX;
 use futures::stream::{self, StreamExt};
+use tokio::time::Instant;
 
 use super::Execution;
 use crate::execution::executor::Work;
@@ -43,10 +44,12 @@ impl Execution<'_> {
         let key_count = keys.len();
         executor.count(Work::Load);
         if let Some(reservation) = self.reservation.as_mut().filter(|_| key_count > 0) {
+            let started = Instant::now();
             match self.is_large {
                 true => large::reserve(reservation, keys, self.losses, self.deadline).await,
                 false => reservation.acquire(keys, self.deadline).await,
             }
+            self.waited += started.elapsed();
         }
         let is_small = missing.len() <= TXN_OPS_MAX;
         if key_count > 1 && is_small && (self.was_read_only || !batch::may_write(self.batches)) {

@@ -98,6 +98,8 @@ pub(crate) struct Execution<'a> {
     losses: Losses,
     /// Whether the previous attempt wrote nothing, although its commands may write.
     was_read_only: bool,
+    /// How long the current attempt has waited for reservations and for commits that failed.
+    waited: Duration,
     /// The runs of the current attempt.
     runs: usize,
     /// Whether the latest run read the time, stopped early, and did not use all keys of earlier ones.
@@ -129,6 +131,7 @@ impl<'a> Execution<'a> {
             receipts: Receipts::default(),
             losses: Losses::default(),
             was_read_only: false,
+            waited: Duration::ZERO,
             runs: 0,
             has_changed_keys: false,
             round_time: None,
@@ -250,6 +253,7 @@ impl<'a> Execution<'a> {
             is_behind_time: self.is_behind_time(),
             round_time: self.round_time,
             suggested_horizon: overlay.forecast().map(Forecast::next_horizon),
+            waited: self.waited,
             elapsed: self.started.elapsed(),
             time_left: self.deadline.saturating_duration_since(Instant::now()),
         }
@@ -383,6 +387,7 @@ impl<'a> Execution<'a> {
         let mut outcomes: Option<Vec<BatchOutcome>> = None;
         let mut run_started: Option<Instant> = None;
         self.runs = 0;
+        self.waited = Duration::ZERO;
         self.round_time = None;
         self.receipts = Receipts::default();
         loop {
