@@ -141,7 +141,7 @@ fn unreachable_cluster_exits_with_3_within_timeout() {
         let arguments = [command, &["--endpoints", CLOSED_ENDPOINT, "--timeout", "500ms"]].concat();
         assert_fails(&arguments, EXIT_UNREACHABLE, &["error: ", CLOSED_ENDPOINT, "`flotilla up`"]);
 
-        // The backoff bounds the attempts that fit into the timeout, and a busy host only lowers their number.
+        // The backoff bounds the attempts that fit into the timeout, and a busy host makes fewer.
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("the listener is bound").to_string();
         let (accepted, attempts) = std::sync::mpsc::channel();

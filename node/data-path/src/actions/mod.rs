@@ -1,7 +1,7 @@
 //! Executes the actions of a shard group's leader, by passing each to the module that owns its subject.
 //!
-//! `config` fetches configs and reports them as settled, `freeze` logs freezes, and `restore` awaits the end of
-//! a restore. Pulls belong to [`crate::shard_move`], and expiry and transactions to [`crate::kv`].
+//! `config` fetches configs and reports them as settled, `freeze` logs freezes, and `restore` awaits the end
+//! of a restore. Pulls belong to [`crate::shard_move`], and expiry and transactions to [`crate::kv`].
 
 mod config;
 mod freeze;

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use crate::scripted;
 
-const NEXT: SupportedVersions = SupportedVersions { min: SUPPORTED.max, max: SUPPORTED.max + 1 };
+const NEXT: SupportedVersions = SupportedVersions { max: SUPPORTED.max + 1, ..SUPPORTED };
 
 async fn assert_refuses_to_start(world: &Arc<World>, node: u64, versions: SupportedVersions) {
     world.crash(node, Crash::Kill);
@@ -32,7 +32,8 @@ fn node_can_roll_back_until_finalize_and_keeps_its_data_if_it_tries_later() {
     scripted::with_cluster(plan, async |world, client| {
         let admin = client.admin();
         client.put("key", "value").await.expect("a write");
-        assert_refuses_to_start(&world, 1, NEXT).await;
+        restart_as(&world, 1, NEXT).await;
+        assert!(!world.host(1).is_running(), "node 1 runs beside nodes that are two releases older");
         for (node, versions) in [(1, SUPPORTED), (2, SUPPORTED), (3, SUPPORTED), (2, PREVIOUS)] {
             restart_as(&world, node, versions).await;
         }

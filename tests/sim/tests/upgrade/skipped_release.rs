@@ -71,7 +71,8 @@ async fn cutover_is_refused_before_its_fence_until_the_source_has_caught_up() {
     stop_all_and_upgrade(&source.world, &[1, 2]).await;
     sleep(WAIT_TIMEOUT).await;
     assert_eq!(replica_versions(&standby.world), [PREVIOUS.max; 3]);
-    let refusal = cut_over(&source, &standby).await.expect_err("clients could not follow").to_string();
+    let refusal = cut_over(&source, &standby).await.expect_err("clients could not follow");
+    let refusal = std::error::Error::source(&refusal).expect("the source's refusal").to_string();
     assert!(refusal.contains("needs cluster version 2"), "{refusal}");
     let controller = source.world.host(1).with_node(|node| node.replicas().controller()).flatten();
     assert_eq!(controller.expect("a replica").machine().backups().cutover, None);
