@@ -15,8 +15,8 @@ use crate::transport::handler::GroupHandler;
 use crate::transport::peer_client::PeerClients;
 
 /// Pauses the timer while this replica is the leader, has stalled, or has heard from its leader within
-/// `election_ms_min`. No election timeout can expire during that time or soon after it. Runs until the replica
-/// stops.
+/// `election_ms_min`. No election timeout can expire during that time or soon after it. Runs until the
+/// replica stops.
 ///
 /// openraft does not see the heartbeats of a hibernating leader, and would campaign at once. After such a
 /// heartbeat, the timer therefore stays paused for the whole lease and a random election timeout.
@@ -68,8 +68,8 @@ pub(crate) async fn run(
     }
 }
 
-/// A stalled replica campaigns only if the others have failed to elect a leader. It may have the only complete
-/// log, which it can then pass on.
+/// A stalled replica campaigns only if the others have failed to elect a leader. It may have the only
+/// complete log, which it can then pass on.
 fn may_campaign(peers: &PeerClients) -> bool {
     peers.progress.stall().is_none() || peers.quorum.missing_for() >= Some(3 * peers.timings.quorum_timeout())
 }

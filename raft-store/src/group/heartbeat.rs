@@ -47,7 +47,8 @@ pub(crate) async fn run(raft: Raft, peers: PeerClients, mut role: watch::Receive
         while server_metrics.borrow_and_update().state != ServerState::Leader {
             checking_since = None;
             peers.quorum.set_replication(Replication::Running);
-            // A follower's server metrics change with each append, but `role` lets it sleep until an election.
+            // A follower's server metrics change with each append, but `role` lets it sleep until an
+            // election.
             if role.changed().await.is_err() {
                 return;
             }

@@ -3,8 +3,8 @@
 //! openraft's own count would not do, because it does not see [leader checks](super::leader_check), which
 //! confirm most reads and do not wake a hibernating group.
 //!
-//! Requests and reads take sequence numbers from one counter, and a reply counts only for its own request. One
-//! that was sent before an election, but arrives after a read has started, therefore confirms nothing.
+//! Requests and reads take sequence numbers from one counter, and a reply counts only for its own request.
+//! One that was sent before an election, but arrives after a read has started, therefore confirms nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
