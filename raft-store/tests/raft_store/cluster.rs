@@ -254,13 +254,14 @@ async fn abandoned_joint_membership_change_is_completed() {
         (leader.n, leader.group.clone())
     };
     let other = cluster.nodes.keys().copied().find(|n| *n != leader).expect("a follower");
-    let two = [leader, other].map(MemberId).into();
+    // Sets of voters whose quorums all overlap would need no joint phase.
+    let alone = [MemberId(other)].into();
     // The new configuration has no quorum without this member, so the membership change stalls in the joint
     // phase.
     cluster.kill(other).await;
     let change = tokio::spawn({
         let group = group.clone();
-        async move { group.change_members(two).await }
+        async move { group.change_members(alone).await }
     });
     // Abort the caller between the two steps of the joint consensus.
     while !group.members().is_joint {
@@ -270,8 +271,8 @@ async fn abandoned_joint_membership_change_is_completed() {
     change.abort();
     cluster.start_node(other).await;
     eventually("the group leaves the joint configuration", || {
-        let members = group.members();
-        !members.is_joint && members.voters.len() == 2
+        let members = cluster.nodes[&other].group.members();
+        members.is_stable && members.voters.len() == 1
     })
     .await;
     drop(group);

@@ -145,7 +145,16 @@ async fn failover_of_a_hibernating_group_is_as_fast_as_that_of_an_awake_one() {
         // Election timeouts are random. After a kill there is none.
         let tolerance = if failure == Kill { 25 * MS } else { 150 * MS };
         println!("{failure:?}: {awake:?} awake, {hibernating:?} hibernating");
-        assert!(hibernating <= awake + tolerance, "{failure:?}: {hibernating:?}, but {awake:?} if awake");
+        let limit = match failure {
+            // The leader sends heartbeats until its lease ends, and it is random which of them arrive.
+            CannotReceive => {
+                let lease =
+                    Duration::from_millis(flotilla_raft_store::RaftTimings::default().election_ms_max);
+                failover_time(CannotSend, Activity::Awake).await + lease
+            }
+            _ => awake + tolerance,
+        };
+        assert!(hibernating.max(awake) <= limit, "{failure:?}: {hibernating:?}, and {awake:?} if awake");
         assert!(failure == Kill || hibernating > 900 * MS, "{failure:?}: the lease was not awaited");
     }
 }

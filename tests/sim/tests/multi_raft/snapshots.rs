@@ -59,6 +59,8 @@ async fn copy_over_unreliable_link_sends_each_byte_once_while_the_log_is_purged(
             match second % (15 + silent_seconds) {
                 0 => [(1, 4), (4, 1)].into_iter().for_each(|(from, to)| cluster.net.heal(from, to)),
                 15 => cluster.isolate(4),
+                // A few streams would outlast the short silence.
+                19 => cluster.net.reset(1, 4),
                 _ => {}
             }
             write_and_purge(&cluster).await;
