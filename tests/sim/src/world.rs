@@ -43,6 +43,9 @@ const UNHEALTHY_POLLS_MAX: u32 = 6;
 /// The delay before each attempt to initialise a new cluster.
 const INIT_RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
 
+/// How long a host keeps sending what its node has written before a graceful exit, as a kernel does.
+const SOCKET_FLUSH_DELAY: std::time::Duration = std::time::Duration::from_millis(10);
+
 /// The id of the initial cluster.
 pub const CLUSTER: ClusterId = ClusterId(0x51);
 
@@ -394,6 +397,7 @@ impl World {
         let world = self.clone();
         host.process.spawn(async move {
             node.stop().await;
+            tokio::time::sleep(SOCKET_FLUSH_DELAY).await;
             let host = world.host(id);
             let ended = {
                 let mut state = host.state.lock();
