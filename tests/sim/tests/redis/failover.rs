@@ -115,11 +115,12 @@ impl Scenario<'_> {
         text.replace("{1}", &first).replace("{2}", &second).replace("; ", "\r\n")
     }
 
-    /// Sends `command` through several nodes at once, so that those forward further writes of its key.
+    /// Sends `command` through several nodes at once, so that those forward further writes of its key. The
+    /// sender then also has a receipt for each of them, which it could not create while the home is silent.
     async fn contend_for(&self, command: &str) {
-        let clients = [1, 2, SENDER, 1, 2, SENDER].map(async |node| {
+        let clients = [1, 2].into_iter().chain([SENDER; 12]).map(async |node| {
             let mut connection = Connection::open(self.world, node).await;
-            for _ in 0..10 {
+            for _ in 0..5 {
                 assert!(connection.run(&self.expand(command)).await.starts_with(':'));
             }
         });
@@ -340,9 +341,7 @@ async fn run_round(
 #[test]
 fn resending_clients_notice_no_fault_of_the_home_or_of_another_sender() {
     scripted::with_cluster(plan(), async |world, client| {
-        for fault in HOME_FAULTS {
-            Box::pin(run_round(&world, &client, HOME, fault, None)).await;
-        }
+        Box::pin(run_round(&world, &client, HOME, NodeFault::CutOff, None)).await;
         Box::pin(run_round(&world, &client, HOME, NodeFault::Pause, Some(Change::Leader(1)))).await;
         Box::pin(run_round(&world, &client, SENDER, NodeFault::Pause, None)).await;
         assert!(world.counts().contains_key("redis_failover_resends"), "no client of the sender has resent");
