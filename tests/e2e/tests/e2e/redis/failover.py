@@ -75,12 +75,15 @@ def run_client(number):
     operation, stop = CLIENTS[number]
     client = connect(number)
     connection = client.client_id()
+    slowest = 0
     for step in itertools.count(1):
+        started = time.monotonic()
         operation(client, number, step)
+        slowest = max(slowest, time.monotonic() - started)
         steps[number] = step
         if stop.wait(THINK_SECONDS):
             break
-    expect(f"the connection of client {number}", client.client_id(), connection)
+    expect(f"the connection of client {number} (slowest step: {slowest:.1f} s)", client.client_id(), connection)
 
 
 def wait_for_steps(clients, count):

@@ -16,8 +16,13 @@ use crate::OBSERVED_CLUSTER_LOCK;
 
 const FAULTS: [FaultClass; 3] = [FaultClass::Pause, FaultClass::CutPeers, FaultClass::Kill];
 
-/// Runs `failover.py` around one fault. Returns the problems that it has found.
-async fn run_round(cluster: &ObservedCluster, fault: FaultClass, name: &str, socket_timeout: &str) -> String {
+/// Runs `failover.py` around one fault. Returns its problems if it fails.
+async fn run_round(
+    cluster: &ObservedCluster,
+    fault: FaultClass,
+    name: &str,
+    socket_timeout: &str,
+) -> Option<String> {
     let hashtag = Box::pin(cluster.key_of_victim(name)).await.expect("the config");
     let mut command = Command::from(command_with_pdeathsig(&tools::pinned("python")));
     command.args([&file("failover.py"), &hashtag, socket_timeout]).args(&cluster.redis_endpoints()[1..3]);
@@ -37,10 +42,8 @@ async fn run_round(cluster: &ObservedCluster, fault: FaultClass, name: &str, soc
     }
     drop(input);
     let output = program.wait_with_output().await.expect("the program ends");
-    match output.status.success() {
-        true => String::new(),
-        false => format!("{name}: {}\n{}", output.status, String::from_utf8_lossy(&output.stderr)),
-    }
+    (!output.status.success())
+        .then(|| format!("{}\n{}", output.status, String::from_utf8_lossy(&output.stderr)))
 }
 
 async fn assert_rounds_pass(rounds: u32, socket_timeout: &str) {
@@ -53,17 +56,17 @@ async fn assert_rounds_pass(rounds: u32, socket_timeout: &str) {
     let cluster = ObservedCluster::start(&flotilla, dir.path(), &http, &FAULTS, &capabilities);
     let cluster = Box::pin(cluster).await.expect("the cluster starts");
     Box::pin(cluster.place_leaders()).await.expect("node 1 leads a group");
-    let mut all_problems = String::new();
+    let mut failed_rounds = 0;
     for round in 1..=rounds {
         for fault in FAULTS {
             let name = format!("{}-{round}-", fault.name());
             let running = Box::pin(run_round(&cluster, fault, &name, socket_timeout));
             let problems = timeout(PROGRAM_TIMEOUT, running).await.expect("the clients make progress");
-            println!("round {round} of {}: {} problems", fault.name(), problems.lines().skip(1).count());
-            all_problems += &problems;
+            println!("round {round} of {}: {}", fault.name(), problems.as_deref().unwrap_or("passed"));
+            failed_rounds += u32::from(problems.is_some());
         }
     }
-    assert!(all_problems.is_empty(), "\n{all_problems}");
+    assert_eq!(failed_rounds, 0, "the output has their problems");
 }
 
 /// A busy host can stall for longer than redis-py's default timeout, after which it resends as with Redis.
