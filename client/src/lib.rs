@@ -198,6 +198,8 @@ pub use prefix::PrefixDeletion;
 #[doc(hidden)]
 pub use relay::Paths;
 pub use relay::Relay;
+#[doc(hidden)]
+pub use relay::RelayedRefusal;
 pub use scan::{Scan, ScanOptions, ScanRange, ScannedKey};
 pub use status::{ClusterStatus, Digest, NodeStatus, ReplicaDigest};
 pub use topology::TopologyView;

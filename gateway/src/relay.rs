@@ -20,10 +20,12 @@ use bytes::Bytes;
 use flotilla_env::Environment;
 use flotilla_env::connections::{ADDRESS_METADATA, NODE_METADATA, misdirected};
 use flotilla_env::keepalive::ProgressReporter;
-use flotilla_env::net::{ConnectionClass, Network, connect_failure};
+use flotilla_env::net::{ConnectionClass, Network, connect_failure, is_connection_refused};
 use flotilla_proto::ctrl_v1::{NodeRecord, Registry};
 use flotilla_proto::identity::{BOOTSTRAP_METADATA, format_bootstrap_id, other_bootstrap_status};
-use flotilla_proto::relay::{BROKEN, RELAY_METADATA, RELAY_TO_METADATA, RELAYED, UNREACHABLE};
+use flotilla_proto::relay::{
+    BROKEN, REFUSED_METADATA, RELAY_METADATA, RELAY_TO_METADATA, RELAYED, UNREACHABLE,
+};
 use flotilla_resources::resource::{Exhausted, Resource};
 use flotilla_server::Port;
 use flotilla_server::auth::Caller;
@@ -141,10 +143,13 @@ impl Relay {
             message = &mut stopping => return failure(BROKEN, message),
         };
         state.recipients.record(node, &response);
-        let (head, body) = match response.map_err(|error| connect_failure(&error)) {
+        let (head, body) = match response
+            .map_err(|error| (connect_failure(&error), is_connection_refused(&error)))
+        {
             Ok(response) => response.into_parts(),
-            Err(Some(cause)) => return unreachable(cause),
-            Err(None) => return failure(BROKEN, format!("node {own} got no response from node {node}")),
+            Err((Some(cause), true)) => return marked_as_refused(unreachable(cause)),
+            Err((Some(cause), false)) => return unreachable(cause),
+            Err((None, _)) => return failure(BROKEN, format!("node {own} got no response from node {node}")),
         };
         // A response that is only a status must remain one frame.
         if head.headers.contains_key("grpc-status") {
@@ -263,6 +268,11 @@ fn failure(outcome: &'static str, message: String) -> Response {
 
 fn marked(outcome: &'static str, mut response: Response) -> Response {
     response.headers_mut().insert(RELAY_METADATA, HeaderValue::from_static(outcome));
+    response
+}
+
+fn marked_as_refused(mut response: Response) -> Response {
+    response.headers_mut().insert(REFUSED_METADATA, HeaderValue::from_static("1"));
     response
 }
 

@@ -7,6 +7,10 @@ pub const RELAY_TO_METADATA: &str = "flotilla-relay-to";
 /// The response metadata that says what the relaying node did: [`RELAYED`], [`UNREACHABLE`] or [`BROKEN`].
 pub const RELAY_METADATA: &str = "flotilla-relay";
 
+/// The response metadata that is present, with [`UNREACHABLE`], if the target's host has refused the
+/// connection.
+pub const REFUSED_METADATA: &str = "flotilla-relay-refused";
+
 /// The metadata that pads a node's probe, and its response, to more than one packet.
 pub const PADDING_METADATA: &str = "flotilla-padding";
 

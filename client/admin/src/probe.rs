@@ -9,7 +9,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use flotilla_client::rpc::{RpcClient, RpcFuture};
-use flotilla_client::{ClientError, EndpointError, EndpointErrorKind, ensure_same_cluster};
+use flotilla_client::{ClientError, EndpointError, EndpointErrorKind, RelayedRefusal, ensure_same_cluster};
 use flotilla_env::net::ConnectionClass;
 use flotilla_env::net::is_connection_refused;
 use flotilla_env::{Environment, dns};
@@ -72,9 +72,10 @@ pub struct FailedCall {
 impl FailedCall {
     /// Classifies `status`, and describes it with `message`.
     pub fn new(status: &Status, message: impl Into<String>) -> Self {
+        let mut causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
         Self {
             kind: EndpointError::from_status("", status).kind,
-            is_refused: is_connection_refused(status),
+            is_refused: is_connection_refused(status) || causes.any(|cause| cause.is::<RelayedRefusal>()),
             message: message.into(),
         }
     }

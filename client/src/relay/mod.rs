@@ -32,7 +32,9 @@ use flotilla_env::net::{
 };
 use flotilla_env::{Environment, Random, Spawner};
 use flotilla_proto::identity::{BOOTSTRAP_METADATA, CLUSTER_METADATA};
-use flotilla_proto::relay::{RELAY_METADATA, RELAY_TO_METADATA, RELAYED, UNREACHABLE, is_direct_only};
+use flotilla_proto::relay::{
+    REFUSED_METADATA, RELAY_METADATA, RELAY_TO_METADATA, RELAYED, UNREACHABLE, is_direct_only,
+};
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
 use parking_lot::Mutex;
@@ -417,11 +419,20 @@ fn as_connect_error(
         None => error,
     })?;
     let is_unreachable = response.headers().get(RELAY_METADATA).is_some_and(|it| it == UNREACHABLE);
-    match is_unreachable.then(|| Status::from_header_map(response.headers())).flatten() {
-        Some(status) => Err(connect_error(&format!("{} (relayed by {endpoint})", status.message()))),
-        None => Ok(response),
+    let Some(status) = is_unreachable.then(|| Status::from_header_map(response.headers())).flatten() else {
+        return Ok(response);
+    };
+    let message = format!("{} (relayed by {endpoint})", status.message());
+    if response.headers().contains_key(REFUSED_METADATA) {
+        return Err(CallError(tonic::ConnectError(Box::new(RelayedRefusal(message))).into()));
     }
+    Err(connect_error(&message))
 }
+
+/// The cause of a call whose node has refused the connection of the relaying node.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct RelayedRefusal(String);
 
 /// The transport error of a probe, with its original causes, from which callers classify it.
 #[derive(Debug)]
@@ -436,5 +447,25 @@ impl std::fmt::Display for NoPathError {
 impl std::error::Error for NoPathError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         self.0.source()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_behind_a_relay_keeps_its_type() {
+        for is_refused in [true, false] {
+            let mut response = Status::unavailable("node 1 cannot reach node 3").into_http::<Body>();
+            response.headers_mut().insert(RELAY_METADATA, HeaderValue::from_static(UNREACHABLE));
+            if is_refused {
+                response.headers_mut().insert(REFUSED_METADATA, HeaderValue::from_static("1"));
+            }
+            let error = as_connect_error("a:1", Ok(response)).expect_err("the call was not sent");
+            let status = Status::from_error(error.into());
+            let mut causes = std::iter::successors(std::error::Error::source(&status), |it| it.source());
+            assert_eq!(causes.any(|cause| cause.is::<RelayedRefusal>()), is_refused);
+        }
     }
 }
