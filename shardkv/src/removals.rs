@@ -14,7 +14,8 @@ use crate::state::ShardState;
 const REMOVALS_MAX: usize = 16;
 
 impl ShardState {
-    /// Records that the row of `key` with this version is no longer stored. Pages are never compared.
+    /// Records that the row of `key` with this version is no longer stored. No comparison asks since
+    /// when a hidden key has been absent.
     pub(crate) fn record_removal(&mut self, key: &[u8], version: u64) {
         if !is_hidden(key) {
             self.add_removal(Removal { key_hash: hash(key), version });

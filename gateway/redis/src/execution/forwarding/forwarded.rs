@@ -68,8 +68,8 @@ impl Forwarded {
 pub(crate) struct Receipts(Vec<(Arc<Forwarded>, Vec<BatchOutcome>)>);
 
 impl Receipts {
-    /// Returns the receipts of a run that has given its first `batches` these `outcomes`. Returns `None` if it
-    /// has declined a window instead, so that the run must be repeated.
+    /// Returns the receipts of a run that has given its first `batches` these `outcomes`. Returns `None` if
+    /// it has declined a window instead, so that the run must be repeated.
     pub fn of_run(batches: &[Arc<AtomicBatch>], outcomes: &[BatchOutcome], served: &Served) -> Option<Self> {
         let mut receipts = Self::default();
         let mut is_valid = true;
@@ -128,7 +128,7 @@ impl Receipts {
         txn.then_ops.extend(self.filled().map(|(forwarded, outcomes)| {
             let key = forwarded.receipt.key.clone();
             let outcomes = outcomes.iter().cloned().map(wire::encode_outcome).collect();
-            let value = ReceiptValue { outcomes, ..ReceiptValue::default() }.to_bytes();
+            let value = ReceiptValue { outcomes }.to_bytes();
             Op { kind: Some(Kind::Put(Put { key, value, ttl_ms: TTL_MS, frees_space, ..Put::default() })) }
         }));
     }
