@@ -1,8 +1,8 @@
 //! [`Reserver`]: the holder's side of key reservations. Only a node may use it.
 //!
-//! A reserver decides what to ask of the leaders of its keys, and [`Leaders`] delivers the requests. A gateway
-//! routes them with its client ([`ClientLeaders`]), and a coordinator like the steps of its transactions. The
-//! leader's side is `kv::reservations` in the node's data path.
+//! A reserver decides what to ask of the leaders of its keys, and [`Leaders`] delivers the requests. A
+//! gateway routes them with its client ([`ClientLeaders`]), and a coordinator like the steps of its
+//! transactions. The leader's side is `kv::reservations` in the node's data path.
 //!
 //! Reservations are advisory, so no method fails. A key that could not be reserved may cost another attempt.
 

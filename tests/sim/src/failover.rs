@@ -180,7 +180,8 @@ impl Round {
         }
     }
 
-    /// Increments a key through the gRPC gateway of `node`, without an idempotency key, until a reply is wrong.
+    /// Increments a key through the gRPC gateway of `node`, without an idempotency key, until a reply is
+    /// wrong.
     async fn count_over_grpc(&self, world: &World, node: HostId) -> Result<(), String> {
         let mut kv = KvClient::new(connect(&world.client_env(GRPC_CLIENT), &address(node)));
         let key =

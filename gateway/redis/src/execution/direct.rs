@@ -1,4 +1,5 @@
-//! Executes commands that have a [`Direct`](crate::commands::table::Direct) form, in one request to the store.
+//! Executes commands that have a [`Direct`](crate::commands::table::Direct) form, in one request to the
+//! store.
 
 use std::slice;
 use std::sync::Arc;

@@ -22,7 +22,8 @@
 //! * A link's bandwidth can be limited. Large frames then arrive in chunks, the calls share the link equally,
 //!   and unary calls are delivered like streams.
 //!
-//! Not modelled: socket buffers otherwise, and the flow control window that the calls of one connection share.
+//! Not modelled: socket buffers otherwise, and the flow control window that the calls of one connection
+//! share.
 
 mod bandwidth;
 mod byte_stream;

@@ -2,8 +2,8 @@
 //!
 //! A client keeps a connection to one node, and changes to another after a failure. Neither it nor the crate
 //! sends a command twice. An error reply is recorded as definitely not applied, so the checkers test that
-//! claim. A write without a reply has an unknown outcome. The clients of [`failover`](crate::failover) instead
-//! stay with one node and resend.
+//! claim. A write without a reply has an unknown outcome. The clients of [`failover`](crate::failover)
+//! instead stay with one node and resend.
 //!
 //! Replies carry no versions, so the `version` checker leaves the keys that these clients write undecided.
 

@@ -22,8 +22,8 @@ const SAMPLED_KEYS_MAX: usize = 256;
 const SOON_MS: u64 = 10_000;
 
 impl CommandHandler {
-    /// Calls [`Self::execute_with_retry`], and again after an expiry conflict. If keys keep expiring, it holds
-    /// them all at one time. A large transaction does so at once, because each attempt takes seconds.
+    /// Calls [`Self::execute_with_retry`], and again after an expiry conflict. If keys keep expiring, it
+    /// holds them all at one time. A large transaction does so at once, because each attempt takes seconds.
     pub(in crate::kv) async fn execute_despite_expiry(&self, routed: &mut RoutedCommand) -> Reply {
         let is_large = routed.op.large_txn().is_some();
         if !is_large || !Box::pin(self.expects_expiry_conflict(routed)).await {
