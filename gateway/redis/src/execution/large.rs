@@ -34,9 +34,10 @@ pub(super) async fn reserve(
 /// Returns whether a request that began at `started` must hold its keys, and does not yet.
 ///
 /// One that reads the time needs a forecast once its keys are held. That takes several attempts, so it first
-/// tries without.
+/// tries without. One that has read its keys at once and writes nothing needs no commit.
 pub(super) fn must_hold_keys(overlay: &Overlay, losses: Losses, started: Instant) -> bool {
     !losses.keys_keep_expiring()
         && !overlay.has_observed_time()
+        && (overlay.has_writes() || overlay.has_several_reads())
         && overlay.has_key_expiring_within(COMMIT_TIME_MAX + started.elapsed())
 }

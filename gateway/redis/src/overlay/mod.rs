@@ -752,6 +752,11 @@ impl Overlay {
         self.writes.contains_key(key)
     }
 
+    /// Returns whether what is loaded comes from more than one atomic read.
+    pub fn has_several_reads(&self) -> bool {
+        self.reads > 1
+    }
+
     pub fn has_writes(&self) -> bool {
         !self.writes.is_empty()
     }

@@ -14,6 +14,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::client::render;
 use super::{Client, batch, call, execute};
 use crate::execution::batch::BatchOutcome;
 use crate::execution::blocking::Wait;
@@ -163,32 +164,40 @@ fn with_expiring_keys(count: u64) -> Client {
     client
 }
 
+/// Returns the commits and validations of `request`, which must return how many of `count` keys it has found.
+fn attempts_on_expiring_keys(count: usize, request: impl FnOnce(&Client) -> usize) -> (u64, u64) {
+    let client = with_expiring_keys(count as u64);
+    let alive = request(&client);
+    assert!((count * 9 / 10..count).contains(&alive), "{alive} keys were alive");
+    let store = client.store.0.lock();
+    assert_eq!(store.rows.is_empty(), store.commits > 0);
+    (store.commits, store.validations)
+}
+
 #[test]
-fn large_request_on_keys_that_keep_expiring_commits_once() {
-    const KEYS: usize = 20_000;
-    fn script(client: &Client) -> usize {
-        let delete = "local n = 0 for i = 0, 19999 do n = n + redis.call('del', 'k' .. i) end return n";
-        let Value::Integer(count) = client.eval(delete, &[]) else { panic!("the script has failed") };
-        count as usize
-    }
-    fn transaction(client: &Client) -> usize {
-        let commands: Vec<_> = (0..KEYS).map(|index| format!("getdel k{index}")).collect();
+fn large_script_on_keys_that_keep_expiring_commits_once() {
+    let delete = "local n = 0 for i = 0, 16999 do n = n + redis.call('del', 'k' .. i) end return n";
+    let script = |client: &Client| render(&client.eval(delete, &[])).parse().expect("a count");
+    assert_eq!(attempts_on_expiring_keys(17_000, script), (1, 0));
+}
+
+#[test]
+fn large_transaction_on_keys_that_keep_expiring_commits_once() {
+    let commands: Vec<_> = (0..17_000).map(|index| format!("getdel k{index}")).collect();
+    let transaction = |client: &Client| {
         let replies = client.multi(&commands.iter().map(String::as_str).collect::<Vec<_>>());
         replies.iter().filter(|reply| **reply != Value::Null).count()
-    }
-    fn read(client: &Client) -> usize {
-        client.text(&format!("exists {}", numbered("k", KEYS))).parse().expect("a count")
-    }
-    for (request, commits, validations) in
-        [(script as fn(&Client) -> _, 1, 0), (transaction, 1, 0), (read, 0, 1)]
-    {
-        let client = with_expiring_keys(KEYS as u64);
-        let alive = request(&client);
-        assert!((KEYS * 9 / 10..KEYS).contains(&alive), "{alive} keys were alive");
-        let store = client.store.0.lock();
-        assert_eq!((store.commits, store.validations), (commits, validations));
-        assert_eq!(store.rows.is_empty(), commits > 0);
-    }
+    };
+    assert_eq!(attempts_on_expiring_keys(commands.len(), transaction), (1, 0));
+}
+
+#[test]
+fn large_read_of_keys_that_keep_expiring_is_one_load_or_is_validated_once() {
+    let exists = |client: &Client, count| client.text(&format!("exists {}", numbered("k", count)));
+    let read = |client: &Client| exists(client, 33_000).parse().expect("a count");
+    assert_eq!(attempts_on_expiring_keys(33_000, read), (0, 1));
+    let client = with_expiring_keys(17_000);
+    assert_eq!(client.cost(|| assert_eq!(exists(&client, 17_000), "17000")).loads, 1);
 }
 
 /// Makes the store refuse all requests with `cause`, for longer than a request waits.

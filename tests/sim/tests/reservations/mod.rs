@@ -241,18 +241,26 @@ fn large_delete_of_keys_that_keep_expiring_takes_one_attempt() {
     const KEYS: u64 = 1000;
     simulate(async |world, client| {
         let keys: Vec<_> = (1..=KEYS).map(|index| format!("k{index}")).collect();
-        let ttls = (1..=KEYS).map(Duration::from_millis);
-        let puts =
-            keys.iter().zip(ttls).fold(Ops::new(), |ops, (key, ttl)| ops.put_with_ttl(key.clone(), "", ttl));
-        client.txn(puts).await.expect("the puts");
-        sleep(Duration::from_millis(100)).await;
-        world.failpoints.force(failpoint::LARGE_TXN);
         let attempts = || world.failpoints.probes()[code_probe::TXN_BEGAN];
-        let before = attempts();
-        let reply = Connection::open(&world, 3).await.run(&format!("DEL {}", keys.join(" "))).await;
-        let count: u64 = reply.trim_start_matches(':').parse().unwrap_or_else(|_| panic!("{reply}"));
-        assert!((KEYS / 2..KEYS).contains(&count), "{count} keys were deleted");
-        assert_eq!(attempts() - before, 1);
+        // The failpoint makes about every second transaction large.
+        world.failpoints.force(failpoint::LARGE_TXN);
+        for _ in 0..20 {
+            let ttls = (1..=KEYS).map(Duration::from_millis);
+            let puts = keys
+                .iter()
+                .zip(ttls)
+                .fold(Ops::new(), |ops, (key, ttl)| ops.put_with_ttl(key.clone(), "", ttl));
+            client.txn(puts).await.expect("the puts");
+            sleep(Duration::from_millis(100)).await;
+            let before = attempts();
+            let reply = Connection::open(&world, 3).await.run(&format!("DEL {}", keys.join(" "))).await;
+            let count: u64 = reply.trim_start_matches(':').parse().unwrap_or_else(|_| panic!("{reply}"));
+            assert!((KEYS / 2..KEYS).contains(&count), "{count} keys were deleted");
+            if world.failpoints.fired().contains_key(failpoint::LARGE_TXN) {
+                return assert_eq!(attempts() - before, 1);
+            }
+        }
+        panic!("no transaction was large");
     });
 }
 
