@@ -27,9 +27,9 @@ use crate::validate::ValidatedWrite;
 
 /// How long after its start or its renewal `Expire` ends a hold whose leader has failed to.
 const HOLD_MS_MAX: u64 = 10_000;
-/// The size of a shard's holds. They are part of its state, which is stored after each batch of writes. It
-/// suffices for the largest transaction, whose keys may all have one hashtag.
-const HOLD_BYTES_MAX: u64 = (TxnLimits::LARGE.keys * size_of::<KeyHash>()) as u64 / 4 * 5;
+/// The size of a shard's holds. They are part of its state, which is stored after each batch of writes. One
+/// user's share of it suffices for the largest transaction, whose keys may all have one hashtag.
+const HOLD_BYTES_MAX: u64 = 4 * (TxnLimits::LARGE.keys * size_of::<KeyHash>()) as u64;
 const HOLD_BYTES_MAX_BEFORE_THIRD: u64 = 256 * 1024;
 /// The number of holds in which a key may have to be looked up. Each counts that part of the size beyond its
 /// hashes.

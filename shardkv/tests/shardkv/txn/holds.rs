@@ -10,6 +10,7 @@ use flotilla_shardkv::{is_expiry_conflict, merge_evaluations};
 use flotilla_shardkv_testkit::cluster::txn::{compare, txn};
 use flotilla_shardkv_testkit::cluster::{expire, get, keep_alive, put, to_bytes};
 use flotilla_types::cluster_version::{SECOND, THIRD};
+use flotilla_types::limits::{TXN_KEYS_MAX, TxnLimits};
 use flotilla_types::{ShardConfig, ShardId};
 
 use super::{A, A2, A3, B, Fixture, P, P2, SHARDS, ops, text};
@@ -181,14 +182,14 @@ fn hold_lasts_for_as_long_as_it_is_renewed() {
 }
 
 #[test]
-fn shard_holds_the_keys_of_a_large_transaction_from_version_3_on() {
-    let others: Vec<String> = (0..60_000).map(|index| format!("{{b}}{index}")).collect();
+fn user_holds_the_keys_of_the_largest_transaction_from_version_3_on() {
+    let others: Vec<String> = (1..TxnLimits::LARGE.keys).map(|index| format!("{{b}}{index}")).collect();
     let keys: Vec<&[u8]> = others.iter().map(String::as_bytes).chain([A]).collect();
     for (cluster_version, rows_left) in [(SECOND, 0), (THIRD, 1)] {
         let mut fixture = Fixture::with_watched_shard();
         fixture.finalize(cluster_version);
         fixture.put_expiring(&[A]);
-        fixture.hold(HOLDER, 0, &keys);
+        keys.chunks(TXN_KEYS_MAX).for_each(|keys| fixture.hold(HOLDER, 1, keys));
         fixture.cluster.now_ms += TTL_MS;
         assert_eq!(fixture.sweep(), rows_left);
     }
