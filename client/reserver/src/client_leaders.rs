@@ -7,6 +7,7 @@ use std::time::Duration;
 use flotilla_client::Client;
 use flotilla_client::rpc::{AttemptOutcome, LeaderCall, RpcClient, classify_reply};
 use flotilla_env::net::ConnectionClass;
+use flotilla_env::progress;
 use flotilla_proto::kv_v1::{ReserveRequest, ReserveResponse};
 use flotilla_types::{Bytes, ShardId};
 use futures::FutureExt;
@@ -47,6 +48,8 @@ impl Leaders for ClientLeaders {
     ) -> BoxFuture<'_, Option<ReserveResponse>> {
         // The leader may have to wait for its clock.
         let clock_wait_ms = if request.advance_to_ms == 0 { 0 } else { request.lease_ms };
+        // A request with many keys takes long, and a second copy would hold them all again.
+        let work_time = progress::allowance(request.keys.iter().map(|key| key.len() as u64).sum());
         let addresses = Arc::clone(&self.addresses);
         let mut call = LeaderCall::write_with("the reservation", move |node, target| {
             addresses.lock().insert(target.address.clone());
@@ -56,6 +59,7 @@ impl Leaders for ClientLeaders {
         });
         call.shard = Some(shard);
         call.is_write = false;
+        call.work_time = work_time;
         call.attempt_timeout += Duration::from_millis(clock_wait_ms.into());
         call.classify = |response| match response.refusal {
             Some(refusal) => classify_reply(refusal).cast_refusal(),

@@ -13,6 +13,7 @@ use flotilla_proto::kv_v1::{
     PollKeyRequest, PollKeyResponse, PollLockRequest, PollLockResponse, Reply, ReserveRequest,
     ReserveResponse, ResetClockRequest, ResetClockResponse, ScanPage, ScanRequest, ScanResponse,
 };
+use flotilla_resources::blocking::poll_blocking_if;
 use flotilla_server::metrics::{Operation, Outcome};
 use flotilla_server::quota::{ClientQuota, Work};
 use flotilla_shardkv::api::{LockMode, ScanQuery};
@@ -31,6 +32,8 @@ use crate::shard_move::source;
 
 /// The number of rows in a scan page if the request sets no limit.
 const PAGE_ROWS_DEFAULT: usize = 1000;
+/// The most keys that are reserved on an async worker thread, where more would delay other requests.
+const INLINE_RESERVED_KEYS_MAX: usize = 1024;
 
 /// Implements `ShardKvService`.
 pub struct KvHandler {
@@ -133,7 +136,9 @@ impl ShardKvService for KvHandler {
     }
 
     async fn reserve(&self, request: Request<ReserveRequest>) -> Result<Response<ReserveResponse>, Status> {
-        let result = self.commands.reserve(request.into_inner()).await.map_err(hide_key_locked);
+        let is_slow = request.get_ref().keys.len() > INLINE_RESERVED_KEYS_MAX;
+        let reserve = Box::pin(self.commands.reserve(request.into_inner()));
+        let result = poll_blocking_if(is_slow, reserve).await.map_err(hide_key_locked);
         Ok(Response::new(result.unwrap_or_else(|mut refusal| {
             self.commands.complete(&mut refusal);
             ReserveResponse { refusal: Some(refusal), ..ReserveResponse::default() }
