@@ -1,5 +1,5 @@
 //! Membership changes and leader transfer. Voters are changed by joint consensus (section 6 of the Raft
-//! paper).
+//! paper), unless all quorums of the old and the new voters overlap, as when one is added or removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
