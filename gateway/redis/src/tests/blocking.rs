@@ -119,9 +119,9 @@ async fn consumer_that_finds_nothing_is_served_by_a_later_write_of_the_commit() 
 async fn client_gets_nothing_from_a_commit_that_fails() {
     let node = Node::new(Store::default());
     let client = node.block("ann", "blpop q 1").await;
-    node.store.0.lock().is_disk_full = true;
+    node.store.0.lock().refuses_growth = true;
     assert_eq!(node.run(&[&["rpush q 1"]]).await, "failed");
-    node.store.0.lock().is_disk_full = false;
+    node.store.0.lock().refuses_growth = false;
     node.store.0.lock().after_load = Some(|state| {
         state.put("q", "string");
         state.after_load = None;

@@ -53,7 +53,7 @@ impl Gate {
             async move {
                 while left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_sub(1)).is_err()
                 {
-                    sleep(Duration::from_millis(10)).await;
+                    sleep(Duration::from_millis(50)).await;
                 }
                 frame
             }
@@ -124,7 +124,8 @@ impl Nodes {
     async fn never_written(cluster_version: u32) -> Self {
         let (store, responses, commands) = (Store::default(), Gate::new(), Gate::new());
         let links = Links { store: store.clone(), home: None, gate: commands.clone() };
-        let home = server_on(&gateway(2, links, cluster_version));
+        // At this version, it does not send blocked clients on to the node that it takes for the leader.
+        let home = server_on(&gateway(2, links, SECOND));
         let links = Links { store: store.clone(), home: Some(home), gate: responses.clone() };
         let nodes =
             Self { store, sender: server_on(&gateway(1, links, cluster_version)), responses, commands };
@@ -243,7 +244,7 @@ async fn late_commit_of_the_home_has_no_effect() {
 
 #[tokio::test(start_paused = true)]
 async fn blocked_client_gets_the_element_that_a_silent_home_has_popped() {
-    for wait in [Duration::ZERO, Duration::from_secs(1500)] {
+    for wait in [Duration::ZERO, Duration::from_secs(700)] {
         let (nodes, client) = nodes_with_blocked_client().await;
         nodes.store.0.lock().started = Some(tokio::time::Instant::now());
         sleep(wait).await;
@@ -282,7 +283,7 @@ async fn client_that_only_waits_writes_nothing_to_a_new_cluster_and_is_served_on
         assert_eq!(nodes.run(&["rpush k a b"]).await, "2");
         assert_eq!(client.await.unwrap(), "[k a]");
         nodes.store.0.lock().started = Some(tokio::time::Instant::now());
-        sleep(Duration::from_secs(1500)).await;
+        sleep(Duration::from_secs(700)).await;
         nodes.commands.allow(OPEN);
         sleep(Duration::from_secs(30)).await;
         assert_eq!(nodes.run(&["lrange k 0 -1"]).await, "[b]");
