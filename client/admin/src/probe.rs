@@ -72,7 +72,7 @@ pub struct FailedCall {
 impl FailedCall {
     /// Classifies `status`, and describes it with `message`.
     pub fn new(status: &Status, message: impl Into<String>) -> Self {
-        let mut causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
+        let mut causes = std::iter::successors(std::error::Error::source(status), |&cause| cause.source());
         Self {
             kind: EndpointError::from_status("", status).kind,
             is_refused: is_connection_refused(status) || causes.any(|cause| cause.is::<RelayedRefusal>()),

@@ -464,7 +464,7 @@ mod tests {
             }
             let error = as_connect_error("a:1", Ok(response)).expect_err("the call was not sent");
             let status = Status::from_error(error.into());
-            let mut causes = std::iter::successors(std::error::Error::source(&status), |it| it.source());
+            let mut causes = std::iter::successors(std::error::Error::source(&status), |&it| it.source());
             assert_eq!(causes.any(|cause| cause.is::<RelayedRefusal>()), is_refused);
         }
     }
