@@ -281,8 +281,11 @@ async fn gateways_that_contend_for_hot_keys_all_make_progress_and_lose_no_update
     let mut seen = seen.concat();
     seen.sort_unstable();
     assert!(seen.iter().copied().eq(1..=seen.len() as i64), "each transfer sees its own count: {seen:?}");
-    let stored = cluster.client().await.get(up).await.expect("a read").expect("the key");
+    let client = cluster.client().await;
+    let stored = client.get(up).await.expect("a read").expect("the key");
     assert_eq!(stored.value, seen.len().to_string());
-    assert!(stored.version < seen.len() as u64, "{} transfers took {} commits", seen.len(), stored.version);
+    // One of the two shards also has the receipts of forwarded transfers, which take versions.
+    let commits = stored.version.min(client.get(down).await.expect("a read").expect("the key").version);
+    assert!(commits < seen.len() as u64, "{} transfers took {commits} commits", seen.len());
     cluster.finish().await;
 }
