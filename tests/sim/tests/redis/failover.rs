@@ -307,6 +307,8 @@ mod full {
     fn pop_that_has_been_blocked_for_minutes_survives_a_failure_of_the_home() {
         with_scenario("a long wait".to_owned(), async |scenario| {
             sleep(630 * SECOND).await;
+            // The sender has forgotten that the keys are contended.
+            Box::pin(scenario.contend_for("LREM {1}jobs 0 other")).await;
             Box::pin(scenario.contend_for("HINCRBY {1}hash other 1")).await;
             scenario.send_writes(Moment::AfterCommit).await;
             scenario.world.pause(HOME);
