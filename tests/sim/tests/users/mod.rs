@@ -176,5 +176,5 @@ fn watches_and_relayed_calls_count_against_the_limits_of_the_node() {
 fn replayed_write_of_a_user_applies_once() {
     let flags = "--users --classes network --with network --migrates false --faults-ms 5000 --txn-clients 0 \
                  --watchers 0 --partial-failure false";
-    crate::assert_seeds_reach(4..=4, flags, &["late_writes"]);
+    crate::assert_seeds_reach(10..=13, flags, &["late_writes"]);
 }
