@@ -51,7 +51,7 @@ impl Execution<'_> {
         Ok(true)
     }
 
-    /// Calls [`Executor::commit`].
+    /// Calls [`Executor::commit`](crate::execution::executor::Executor::commit).
     async fn send(&self, mut txn: Txn) -> Result<Option<Vec<Reply>>, Error> {
         if !self.is_large {
             return self.executor.commit(self.call(), txn).await;
