@@ -191,6 +191,10 @@ pub(crate) fn run(
                     // A blocked command was stopped. The task of its key runs it again, as the first batch.
                     _ if outcomes.len() > earlier => {}
                     Stop::Abort(reply) | Stop::Reply(reply) => outcomes.push(BatchOutcome::Aborted(reply)),
+                    Stop::AtLimit(message) => {
+                        outcomes.push(BatchOutcome::Aborted(Value::error(format!("ERR {message}"))));
+                        batch.effects.lock().exceeded_limit = Some(message);
+                    }
                     Stop::Exceeded(error) if outcomes.is_empty() => {
                         outcomes.push(BatchOutcome::Failed(error))
                     }
@@ -290,16 +294,13 @@ pub(crate) fn count_lookups(lookups: &mut Lookups, batch: &AtomicBatch, replies:
 /// Reports `batch` to the node's operator if it has failed at a limit.
 pub(crate) fn report_limit(batch: &AtomicBatch, outcome: &BatchOutcome) {
     let error = match outcome {
-        BatchOutcome::Failed(error) if error.reason == Reason::TooLarge => &error.message,
-        // Only the node aborts a batch. Its errors for limits all give this advice, and no others do.
-        BatchOutcome::Aborted(Value::Error(text)) => match str::from_utf8(text) {
-            Ok(text) if text.contains(": split ") => text.trim_start_matches("ERR "),
-            _ => return,
-        },
-        _ => return,
+        BatchOutcome::Failed(error) if error.reason == Reason::TooLarge => Some(error.message.clone()),
+        BatchOutcome::Aborted(_) => batch.effects.lock().exceeded_limit.take(),
+        _ => None,
     };
+    let Some(error) = error else { return };
     let command = if let [action] = &batch.actions[..] { action.request.command.name } else { "exec" };
-    batch.call.quota.report_oversized(&batch.call.caller, command, error);
+    batch.call.quota.report_oversized(&batch.call.caller, command, &error);
 }
 
 /// Returns whether `batches` consist of a single command or script.

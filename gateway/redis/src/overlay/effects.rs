@@ -20,6 +20,8 @@ pub(crate) struct Effects {
     pub has_written: bool,
     /// `None` if no command has run on an overlay.
     pub lookups: Option<Lookups>,
+    /// The message of the [limit](super::Stop::AtLimit) at which the batch was aborted.
+    pub exceeded_limit: Option<String>,
 }
 
 /// What a command that has found nothing waits for.

@@ -83,6 +83,8 @@ pub(crate) enum Stop {
     /// It was ended with this error reply, for example by `SCRIPT KILL`. The writes of its batch are
     /// discarded, and its reads are validated.
     Abort(Value),
+    /// Like [`Self::Abort`], at a limit that no other run would raise. The operator gets this message too.
+    AtLimit(String),
     /// Like [`Self::Abort`], at a limit that the batches of a run share. The batch may stay within the limit
     /// if it runs first, or as a large request.
     Exceeded(Error),

@@ -110,11 +110,11 @@ impl Meter {
     pub fn charge(&mut self, bytes: usize) -> Result<(), Stop> {
         let command_bytes = self.command_bytes.saturating_add(bytes);
         if command_bytes > self.command_bytes_max {
-            return Err(Stop::Abort(Value::error(format!(
-                "ERR the command needs more than {} bytes of memory, the 'scripts' share: split it, or raise \
+            return Err(Stop::AtLimit(format!(
+                "the command needs more than {} bytes of memory, the 'scripts' share: split it, or raise \
                  --memory-limit-bytes to at least 4 GiB",
                 self.command_bytes_max
-            ))));
+            )));
         }
         self.command_bytes = command_bytes;
         self.shortage().map_or(Ok(()), |_| Err(Stop::Abort(Value::error("ERR the run needs more memory"))))

@@ -117,6 +117,7 @@ fn run_without_keys(
 ) -> Value {
     match handler(&mut Overlay::new(state.executor().now_ms()), args) {
         Ok(reply) | Err(Stop::Reply(reply) | Stop::Abort(reply)) => reply,
+        Err(Stop::AtLimit(message)) => Value::error(format!("ERR {message}")),
         Err(_) => Value::error("ERR the command needs a key that it does not declare"),
     }
 }

@@ -6,12 +6,13 @@ use flotilla_env::pausable_process::Process;
 use flotilla_gateway::{Error, Reason};
 use flotilla_server::auth::Caller;
 use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::overlay::Stop;
 use crate::overlay::limits::Limits;
 use crate::resp::value::Value;
 
-/// How long one run of a script may take besides the time that it earns. Redis calls a script busy then.
+/// The CPU time that one run of a script may use besides what it earns. Redis calls a script busy then.
 pub(super) const RUN_TIME_MAX: Duration = Duration::from_secs(5);
 /// How long a script must have run before `SCRIPT KILL` ends it. The short scripts that happen to run at that
 /// moment are not meant.
@@ -44,6 +45,10 @@ struct Run {
     process: Process,
     /// This is real time, because it limits the use of a real thread.
     started: Instant,
+    /// The CPU time of the run's thread at its start.
+    cpu_time_at_start: Duration,
+    /// For how long the thread is known to have been off the CPU, as on a busy host or in a paused process.
+    stalled: Duration,
     time_max: Duration,
     /// What the progress of the run has added to `time_max`.
     earned_time: Duration,
@@ -61,13 +66,33 @@ struct Run {
     stop: Option<Stop>,
 }
 
+impl Run {
+    /// Returns whether the run has used up its CPU time after `elapsed`. Reading that clock takes a system
+    /// call, so it is read only when it can have reached the limit.
+    fn has_exceeded_time(&mut self, elapsed: Duration) -> bool {
+        let limit = self.time_max + self.earned_time;
+        if elapsed <= limit + self.stalled {
+            return false;
+        }
+        let used = thread_cpu_time().saturating_sub(self.cpu_time_at_start);
+        self.stalled = elapsed.saturating_sub(used);
+        used > limit
+    }
+}
+
+fn thread_cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
 impl Control {
-    /// Starts a run.
+    /// Starts a run, which must stay on this thread.
     pub fn begin(&self, caller: Caller, seed: u64, time_max: Duration, limits: Limits) {
         let run = Run {
             caller,
             process: Process::current(),
             started: Instant::now(),
+            cpu_time_at_start: thread_cpu_time(),
+            stalled: Duration::ZERO,
             time_max,
             earned_time: Duration::ZERO,
             limits,
@@ -125,11 +150,11 @@ impl Control {
             run.stop =
                 run.caller.check_script().err().map(|denial| Stop::Abort(crate::resp::error::reply(denial)));
         }
-        if run.stop.is_none() && elapsed > run.time_max + run.earned_time {
-            run.stop = Some(Stop::Abort(Value::error(format!(
-                "ERR the script exceeded the time limit of {:?}, and nothing was written: split its work",
+        if run.stop.is_none() && run.has_exceeded_time(elapsed) {
+            run.stop = Some(Stop::AtLimit(format!(
+                "the script exceeded the time limit of {:?}, and nothing was written: split its work",
                 run.time_max
-            ))));
+            )));
         }
         if run.stop.is_some() { Err(stopped()) } else { Ok(()) }
     }
@@ -177,4 +202,20 @@ impl Control {
 
 fn stopped() -> mlua::Error {
     mlua::Error::runtime("the script was stopped")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_off_the_cpu_does_not_count_against_a_script() {
+        let limit = Duration::from_millis(200);
+        let control = Control::default();
+        control.begin(Caller::unrestricted(), 0, limit, Limits::ORDINARY);
+        std::thread::sleep(2 * limit);
+        assert!(control.check().is_ok());
+        while control.check().is_ok() {}
+        assert!(matches!(control.end(), Some(Stop::AtLimit(_))));
+    }
 }

@@ -54,6 +54,7 @@ fn outcome(scripts: &Scripts, text: &str, time_max: Duration) -> String {
             string(&bytes)
         }
         Err(Stop::Abort(Value::Error(bytes))) => format!("aborted: {}", string(&bytes)),
+        Err(Stop::AtLimit(message)) => format!("aborted: ERR {message}"),
         Err(Stop::Exceeded(error)) => format!("aborted: ERR {error}"),
         other => format!("{other:?}"),
     }

@@ -75,7 +75,7 @@ async fn backlog_is_cleaned_up_with_one_request_while_others_write() {
     assert!(values == format!("*200000{}", "\r\n$1\r\nv".repeat(200_000)), "{values:.200}");
     assert_eq!(beside_writes(&cluster, &with_keys("DEL"), "SET k1 v").await, ":200000");
 
-    fill(&mut client, 1_000_000, 500_000, "redis.call('zadd', 'registry', i, 'job:' .. i)").await;
+    fill(&mut client, 1_000_000, 50_000, "redis.call('zadd', 'registry', i, 'job:' .. i)").await;
     let remove = ["ZREMRANGEBYSCORE", "registry", "0", "100000"];
     assert_eq!(beside_writes(&cluster, &remove, "ZINCRBY registry 1000000 later").await, ":100000");
     client.expect("ZRANK registry job:100001", ":0").await;
