@@ -1,7 +1,7 @@
 //! How a [large](crate::overlay::limits) request avoids conflicts, each of which would cost it seconds.
 //!
 //! It reserves keys from its first attempt on, and keeps its leases alive. If it finds keys that are about to
-//! expire, it gives up that attempt before the commit, and holds all its keys in the next.
+//! expire, it aborts that attempt before the commit, and holds all its keys in the next.
 
 use std::time::Duration;
 

@@ -237,7 +237,7 @@ pub(super) fn contended() -> Error {
 /// Returns the step after `conflict`, which follows the `earlier` losses.
 pub(super) fn after_conflict(earlier: Losses, conflict: &Conflict) -> Step {
     if conflict.time_left.is_zero() {
-        // The request for which it has waited so long has ended by changing its keys.
+        // The request that held its keys for `LONG_WAIT` has ended by changing its keys.
         let held = || Step::Fail(Error { cause: RefusalCause::KeyHeld, ..contended() });
         return if conflict.waited >= LONG_WAIT { held() } else { Step::TimeOut };
     }

@@ -117,7 +117,7 @@ impl Receipts {
         self.0.iter().filter(|(_, outcomes)| !outcomes.is_empty())
     }
 
-    /// Makes `txn` fail if a sender has taken its window back, and otherwise fill the receipts.
+    /// Makes `txn` fail if a sender has aborted its window, and otherwise fill the receipts.
     pub fn add_to(&self, txn: &mut Txn) {
         txn.compares.extend(self.0.iter().map(|(forwarded, _)| Compare {
             key: forwarded.receipt.key.clone(),

@@ -23,10 +23,10 @@
 //!     |                              |   the writes and the replies
 //!     |<- replies, version 8 --------|
 //!   or, without an answer:
-//!     |-- take back: if it is still 7, empty it, or else read it ----> 8
+//!     |-- abort: if it is still 7, empty it, or else read it --------> 8
 //! ```
 //!
-//! The home's commit and the sender's *take-back* are writes of one key, so one of them is first. Either the
+//! The home's commit and the sender's *abort* are writes of one key, so one of them is first. Either the
 //! sender finds the replies, or the commit fails however late it arrives, and the sender executes the window.
 //! No timeout or clock decides that. Both writes have write ids, so the client library resends them safely.
 //!
@@ -61,7 +61,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::forwarded::{Forwarded, Receipts, declined};
-use self::receipt::{Pool, TAKE_BACK_TIMEOUT};
+use self::receipt::{ABORT_TIMEOUT, Pool};
 use self::sender::Sender;
 use crate::commands::table::Flags;
 use crate::execution::batch::{self, Action, AtomicBatch, BatchOutcome};
@@ -72,7 +72,7 @@ use crate::resp::parser::request_bytes;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// After this silence, a sender sends no further work, and a receiver stops popping for the sender's clients.
 const SUSPICION_TIMEOUT: Duration = Duration::from_millis(400);
-/// After this time, a sender takes back a window that does not block, even if its home is not silent. That
+/// After this time, a sender aborts a window that does not block, even if its home is not silent. That
 /// leaves it time within the 5 s for which redis-py waits.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// For how long a key stays contended. If it still is afterwards, finding that out costs one conflict.
@@ -238,10 +238,10 @@ impl Forwarding {
             return answer.outcomes;
         }
         // As on its own node, a blocked client outlasts an outage of the group.
-        let limit = if wait.is_some() { TAKE_BACK_TIMEOUT } else { TIMEOUT_DEFAULT };
+        let limit = if wait.is_some() { ABORT_TIMEOUT } else { TIMEOUT_DEFAULT };
         tokio::select! {
             biased;
-            Ok(Ok(outcomes)) = timeout(limit, receipt.take_back()) => outcomes,
+            Ok(Ok(outcomes)) = timeout(limit, receipt.abort()) => outcomes,
             // While the group is unavailable or frozen, only the home can tell. Its own time limits, or the
             // failure of its stream, end this wait.
             Some(answer) = &mut exchange, if !exchange.is_terminated() => answer.outcomes,

@@ -32,9 +32,9 @@ pub(super) const TTL_MS: u64 = 10 * 60 * 1000;
 const AGE_MAX: Duration = Duration::from_millis(TTL_MS / 2);
 /// How long a window waits for a new receipt before its own node executes it.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(2);
-/// For how long a node tries to take a window back while the receipt's group is unavailable.
-pub(super) const TAKE_BACK_TIMEOUT: Duration = Duration::from_secs(60);
-/// The version of a receipt that is stored only once it is filled or taken back.
+/// For how long a node tries to abort a window while the receipt's group is unavailable.
+pub(super) const ABORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The version of a receipt that is stored only once it is filled, or its window is aborted.
 const ABSENT: u64 = 0;
 /// The idle receipts that a node keeps.
 const IDLE_RECEIPTS_MAX: usize = 16 * 1024;
@@ -63,7 +63,7 @@ struct Row {
     written_at: Instant,
 }
 
-/// A receipt that belongs to one window. Dropping it takes the window back.
+/// A receipt that belongs to one window. Dropping it aborts the window.
 pub(super) struct Receipt {
     pool: Pool,
     call: Call,
@@ -114,7 +114,7 @@ impl Pool {
 
     /// Empties `row` unless the home has filled it, so that the home cannot commit its window any more.
     /// Returns the outcomes of what it has committed, or `None` if that cannot be found out.
-    async fn take_back(self, call: Call, row: Row) -> Option<Vec<BatchOutcome>> {
+    async fn abort(self, call: Call, row: Row) -> Option<Vec<BatchOutcome>> {
         let started = Instant::now();
         // If this put expired, an absent receipt would be valid again. It ends the shard's supply of those.
         let ttl_ms = if row.version == ABSENT { 0 } else { TTL_MS };
@@ -126,7 +126,7 @@ impl Pool {
             match self.execute(&call, Kind::Txn(txn.clone())).await {
                 Ok(reply) => break reply,
                 Err(error) if matches!(error.reason, Reason::ShuttingDown | Reason::Fenced) => return None,
-                Err(_) if started.elapsed() >= TAKE_BACK_TIMEOUT => return None,
+                Err(_) if started.elapsed() >= ABORT_TIMEOUT => return None,
                 Err(_) => sleep(RETRY_INTERVAL).await,
             }
         };
@@ -200,9 +200,9 @@ impl Receipt {
         self.pool.idle.lock().push(row);
     }
 
-    /// Starts to take the window back, in a task of its own. The result has the outcomes of the batches that
+    /// Starts to abort the window, in a task of its own. The result has the outcomes of the batches that
     /// the home has committed. It will commit no others. The result is an error if that is not known.
-    pub fn take_back(&mut self) -> oneshot::Receiver<Vec<BatchOutcome>> {
+    pub fn abort(&mut self) -> oneshot::Receiver<Vec<BatchOutcome>> {
         self.is_open = false;
         let (sender, receiver) = oneshot::channel();
         if mutants::is_injected(Mutant::ForwardWithoutId) {
@@ -210,7 +210,7 @@ impl Receipt {
         }
         // The connection may have been closed for lack of memory.
         let call = Call { quota: ClientQuota::standalone(), deadline: None, ..self.call.clone() };
-        let outcomes = self.pool.clone().take_back(call, self.row.clone());
+        let outcomes = self.pool.clone().abort(call, self.row.clone());
         self.pool.gateway.env().spawner.spawn(Box::pin(async move {
             if let Some(outcomes) = outcomes.await {
                 // The client may have disconnected.
@@ -225,7 +225,7 @@ impl Drop for Receipt {
     /// A client that has left may send its command again, which a late commit could then undo.
     fn drop(&mut self) {
         if self.is_open {
-            drop(self.take_back());
+            drop(self.abort());
         }
     }
 }

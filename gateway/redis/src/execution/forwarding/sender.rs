@@ -20,7 +20,7 @@ use crate::execution::peers::Peers;
 
 /// How long work waits for a stream to open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The silence after which a stream fails, and its unanswered work is taken back.
+/// The silence after which a stream fails, and its unanswered work is aborted.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
 /// For how long a node executes the work itself after a stream has failed.
 const REOPEN_DELAY: Duration = Duration::from_secs(2);
@@ -126,7 +126,7 @@ impl StreamTask {
             tracing::warn!(
                 node = self.node,
                 connections = self.unanswered.len(),
-                "taking back Redis commands, because the node to which they were forwarded does not answer"
+                "executing forwarded Redis commands here, because the other node does not answer"
             );
             self.unanswered.clear();
         }

@@ -207,7 +207,7 @@ impl<'a> Execution<'a> {
     /// Waits for the memory of a large request, and prepares its first attempt.
     async fn become_large(&mut self) -> Result<(), Error> {
         if self.first.forwarded.is_some() {
-            // Its sender would take it back before it ends.
+            // Its sender would abort it before it ends.
             return Err(forwarding::declined());
         }
         self.has_become_large.inspect(|it| it.store(true, Ordering::Relaxed));
