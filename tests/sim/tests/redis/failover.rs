@@ -24,7 +24,7 @@ use crate::scripted::{self, SECOND};
 const SHARDS: u32 = 4;
 const HOME: HostId = 3;
 const SENDER: HostId = 4;
-/// After this time, redis-py gives up on a reply and resends the command.
+/// After this time, redis-py times out and resends the command.
 const REDIS_PY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Long enough for a few commits, and too short for a node to suspect another.
 const SETTLE: Duration = Duration::from_millis(100);
