@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use flotilla_shardctrler::load_balance::{
     BalancePlan, Capacity, PlannedMove, Reason, ShardUsage, Space, Tolerance, plan,
 };
-use flotilla_test_support::cpu_time::thread_cpu_time;
 use proptest::prelude::*;
 
 const TOLERANCE: Tolerance = Tolerance { percent: 20, traffic_min: 200, bytes_min: 32 };
@@ -252,7 +251,6 @@ fn shards_leave_a_full_disk_and_do_not_return() {
     assert_eq!(plan(&shards, &with(space(0, 100), space(0, 100)), TOLERANCE).moves, []);
 }
 
-/// Also a benchmark: `--nocapture` shows the CPU time.
 #[test]
 fn plan_balances_1000_groups_and_10000_shards() {
     let groups = groups(1000);
@@ -263,10 +261,10 @@ fn plan_balances_1000_groups_and_10000_shards() {
         is_fixed: false,
     };
     let mut shards: Vec<ShardUsage> = (0..10_000).map(shard).collect();
-    let start = thread_cpu_time();
-    let planned = execute(&mut shards, &groups);
-    let elapsed = thread_cpu_time() - start;
-    println!("{} moves in {elapsed:?}: {:?} -> {:?}", planned.moves.len(), planned.before, planned.after);
-    assert!(planned.after.heaviest <= 1200 && planned.after.lightest > 0, "{:?}", planned.after);
+    execute(&mut shards, &groups);
+    for totals in [traffic(&shards, &groups), totals(&shards, &groups, |it| it.bytes)] {
+        let limit = totals.iter().sum::<u64>().div_ceil(1000) * (100 + TOLERANCE.percent) / 100;
+        assert_eq!(totals.iter().find(|total| !(1..=limit).contains(total)), None, "the limit is {limit}");
+    }
     assert_eq!(plan(&shards, &groups, TOLERANCE).moves, []);
 }

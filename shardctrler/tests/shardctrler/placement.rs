@@ -7,7 +7,6 @@ use flotilla_shardctrler::api::command::ChangeReplicas;
 use flotilla_shardctrler::api::{ChangeCause, GroupRecord, NodeRecord, Registry, Replica, ReplicaChange};
 use flotilla_shardctrler::leader_balance::{self, GroupLeader, LeaderTransfer, Speeds};
 use flotilla_shardctrler::placement::{self, Health, Observations, PlacementPlan, StoppedReplicaHealth};
-use flotilla_test_support::cpu_time::thread_cpu_time;
 use proptest::prelude::*;
 
 fn observed(health: &BTreeMap<u64, Health>, stopped: &StoppedReplicaHealth) -> Observations {
@@ -625,10 +624,11 @@ fn zone_conflict_is_fixed_when_a_free_zone_exists() {
 
 /// The controller's leader runs these planners every second. The two layouts are worst cases, in which almost
 /// every candidate is examined and rejected: one zone has capacity that no group may use, or there are too
-/// few zones. This is also a benchmark: `--nocapture` shows the CPU time.
+/// few zones.
 #[test]
 fn planners_handle_1000_nodes_and_groups() {
     let health = all_alive(1000);
+    let is_on = |group: &GroupRecord, node: u64| group.replicas.iter().any(|replica| replica.node == node);
     for zones in [["a", "b", "c"], ["a", "a", "b"]] {
         let zone = |at: u64| zones[(at as usize - 1).min(400) / 200].to_owned();
         let nodes = (1..=1000).map(|at| NodeRecord { zone: zone(at), ..node(at) }).collect();
@@ -636,14 +636,23 @@ fn planners_handle_1000_nodes_and_groups() {
         let registry = Registry { nodes, groups: (1..=1000).map(spread).collect(), ..Registry::default() };
         let first =
             |group: &GroupRecord| (group.gid, GroupLeader { node: group.replicas[0].node, load: Some(1) });
-        let leaders = registry.groups.iter().map(first).collect();
-        let start = thread_cpu_time();
-        let changes = plan(&registry, &health, 2).changes;
-        let balancing_change = balance(&registry, &health, |_, _| false);
+        let leaders: BTreeMap<_, _> = registry.groups.iter().map(first).collect();
+        assert_eq!(plan(&registry, &health, 2).changes, []);
+
+        // Nodes 1 to 400 have five replicas each, and the others one or two.
+        let replicas_on = |node| registry.groups.iter().filter(|it| is_on(it, node)).count();
+        let change = balance(&registry, &health, |_, _| false);
+        let counts = change.map(|change| (replicas_on(change.remove), replicas_on(change.add)));
+        assert_eq!(counts, (zones[1] == "a").then_some((5, 1)), "{zones:?}");
+
+        // Nodes 1 to 200 lead five groups each, and the others none.
         let transfers = plan_transfers(&registry, &leaders, &BTreeSet::new(), 4);
-        let elapsed = thread_cpu_time() - start;
-        println!("zones {zones:?}: {elapsed:?}");
-        assert_eq!((changes.len(), balancing_change.is_some(), transfers.len()), (0, zones[1] == "a", 4));
+        for LeaderTransfer { gid, from, to } in &transfers {
+            assert_eq!(*from, leaders[gid].node);
+            assert!(*to > 200 && is_on(&registry.groups[*gid as usize - 1], *to), "{transfers:?}");
+        }
+        let nodes: BTreeSet<u64> = transfers.iter().flat_map(|it| [it.from, it.to]).collect();
+        assert_eq!(nodes.len(), 8, "{transfers:?}");
     }
 }
 

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use flotilla_shardctrler::api::command::{Join, Kind, Leave, NewGroup};
 use flotilla_shardctrler::{Code, Options, rebalance};
 use flotilla_shardctrler_testkit::{TestCtrler, assert_balanced, shard_counts};
-use flotilla_test_support::cpu_time::thread_cpu_time;
 use proptest::prelude::*;
 
 /// Returns the minimum number of moves by trying every way to distribute the larger quotas. The cost is
@@ -140,21 +139,15 @@ fn rebalance_without_live_groups_changes_nothing() {
     assert_eq!(rebalance(&[1, 2, 0], &BTreeSet::new(), |_| false), [1, 2, 0]);
 }
 
-/// Also a benchmark: `--nocapture` shows the CPU time.
 #[test]
-fn rebalance_handles_10000_shards_and_200_groups() {
+fn rebalance_is_balanced_and_minimal_for_10000_shards_and_200_groups() {
     let mut shards = vec![0; 10_000];
-    let mut live = BTreeSet::new();
-    let mut slowest = std::time::Duration::ZERO;
-    for gid in 1..=200 {
-        live.insert(gid);
-        let start = thread_cpu_time();
-        shards = rebalance(&shards, &live, |_| false);
-        slowest = slowest.max(thread_cpu_time() - start);
+    let joins = [1, 2, 7, 150, 199, 200].map(|last| BTreeSet::from_iter(1..=last));
+    let leave = BTreeSet::from_iter((2..=200).step_by(2));
+    for live in joins.into_iter().chain([leave]) {
+        let next = rebalance(&shards, &live, |_| false);
+        assert_balanced(&next, &live, |_| false);
+        assert_eq!(moved(&shards, &next).count(), min_moves_formula(&shards, &live), "{live:?}");
+        shards = next;
     }
-    assert_balanced(&shards, &live, |_| false);
-    live.retain(|gid| gid % 2 == 0);
-    shards = rebalance(&shards, &live, |_| false);
-    assert_balanced(&shards, &live, |_| false);
-    println!("the slowest rebalance took {slowest:?}");
 }

@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a fixture that fails should fail its test")]
 
-pub mod cpu_time;
 pub mod fake_s3;
 pub mod link;
 pub mod locks;
