@@ -33,7 +33,9 @@ pub async fn list(global: &GlobalArgs, url: String, credentials_file: Option<Pat
              backup, or check a full backup with `flotilla backup verify`",
         ))
     } else {
-        output::raw(&[as_text(&ranges).as_bytes()])
+        output::raw(&[as_text(&ranges).as_bytes()])?;
+        output::stderr_line("only sizes were checked; `flotilla backup verify` reads every byte");
+        Ok(())
     }
 }
 
@@ -50,26 +52,20 @@ pub async fn verify(
     };
     let ChainReport { ranges, damaged } = Box::pin(check(args, target, depth, check_dump)).await?;
     drop(progress);
-    let deep = depth == VerifyDepth::Deep;
+    if ranges.is_empty() && damaged.is_empty() {
+        return Err(exit::failure(format!("{} has no restorable point; see `flotilla status`", args.url)));
+    }
+    let verdict = super::verify::Verdict::new(depth, &damaged);
     if global.json {
-        let chains = as_json(&args.url, &ranges);
-        let valid = damaged.is_empty();
-        let damaged = super::verify::damage_json(&damaged);
-        output::json(&json!({ "valid": valid, "deep": deep, "chains": chains, "damaged": damaged }))?;
+        output::json(&verdict.add_to(json!({ "chains": as_json(&args.url, &ranges) })))?;
     } else {
         output::raw(&[as_text(&ranges).as_bytes()])?;
         for (key, error) in &damaged {
             output::line(format!("  damaged: {}", describe_damage(key, error)))?;
         }
-        let verdict = if damaged.is_empty() { "valid" } else { "INVALID" };
-        let method = if deep {
-            "every byte that these times need was read"
-        } else {
-            "sizes were compared; --deep reads every byte"
-        };
-        output::line(format!("backup is {verdict}: {method}"))?;
+        output::line(verdict.describe("every byte that these times need was read"))?;
     }
-    if damaged.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }
+    verdict.into_result()
 }
 
 /// Finds the damage in `target`, and the times that remain. `check_dump` returns the damaged files of a base.

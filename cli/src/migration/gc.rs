@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
-use flotilla_objstore::Orphans;
-use flotilla_proto::migration_v1::ListRequest;
+use flotilla_objstore::{Orphans, STORE_PATH};
+use flotilla_proto::migration_v1::{Job, ListRequest};
 use serde_json::json;
 
 use super::client::MigrationClient;
@@ -17,7 +17,8 @@ use crate::{output, table};
 #[command(
     after_help = "An orphan is an object under a migration's prefix (m<ID>-a<ATTEMPT>-<CLUSTER>) that \
         MANIFEST.json does not list, or a multipart upload that was neither completed nor aborted. The \
-        prefixes of migrations that are still running or cleaning up are not touched. An upload that has \
+        prefixes of migrations that are still running or cleaning up are not touched, nor, without a \
+        MANIFEST.json, those of migrations that this cluster does not list. An upload that has \
         parts and whose key MANIFEST.json lists is skipped, because the parts may hold the backup's data."
 )]
 pub struct GcArgs {
@@ -35,18 +36,40 @@ pub struct GcArgs {
 /// Runs `flotilla backup gc`.
 pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: GcArgs) -> Result<()> {
     let target = target::open(&args.target)?;
-    let active = if args.no_cluster { BTreeSet::new() } else { active_prefixes(client).await? };
-    let orphans = target.find_orphans(&active).await.map_err(target::to_exit_error)?;
+    let jobs = if args.no_cluster { None } else { Some(jobs(client).await?) };
+    let active = directories(jobs.iter().flatten().filter(|job| job.has_pending_work()));
+    // Once there is a manifest, no other job can succeed here, whichever cluster runs it.
+    let is_complete = target.has_manifest().await.map_err(target::to_exit_error)?;
+    let mut orphans = target.find_orphans(&active).await.map_err(target::to_exit_error)?;
+    if let Some(jobs) = jobs.filter(|_| !is_complete) {
+        let is_here =
+            |job: &&Job| job.target.as_ref().is_some_and(|it| is_same_place(&it.url, &args.target.url));
+        for directory in orphans.retain_directories(&directories(jobs.iter().filter(is_here))) {
+            output::stderr_line(format_args!(
+                "skipped {directory}: this cluster has no such migration at this URL, so another one may be \
+                 writing it; if none is, add --no-cluster"
+            ));
+        }
+    }
     if args.delete {
         target.delete_orphans(&orphans).await.map_err(target::to_exit_error)?;
     }
     print_orphans(global, &orphans, args.delete)
 }
 
-/// Returns the prefixes of the jobs that are still running or cleaning up.
-async fn active_prefixes(client: &MigrationClient) -> Result<BTreeSet<String>> {
-    let response = client.read(ListRequest { stale: false, ..ListRequest::default() }).await?;
-    Ok(response.jobs.iter().filter(|job| job.has_pending_work()).map(|job| job.directory()).collect())
+async fn jobs(client: &MigrationClient) -> Result<Vec<Job>> {
+    Ok(client.read(ListRequest { stale: false, ..ListRequest::default() }).await?.jobs)
+}
+
+fn directories<'a>(jobs: impl Iterator<Item = &'a Job>) -> BTreeSet<String> {
+    jobs.map(Job::directory).collect()
+}
+
+/// Returns whether `url` names a job's target. In a migration store, it also has the id that the store
+/// assigned.
+fn is_same_place(job_url: &str, url: &str) -> bool {
+    let rest = url.trim_end_matches('/').strip_prefix(job_url.trim_end_matches('/'));
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(STORE_PATH))
 }
 
 fn print_orphans(global: &GlobalArgs, orphans: &Orphans, deleted: bool) -> Result<()> {

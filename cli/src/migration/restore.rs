@@ -59,6 +59,10 @@ pub struct RestoreArgs {
     /// Abandon an unfinished restore or a standby, and reset the cluster to empty
     #[arg(long, group = "mode", conflicts_with = "url")]
     abandon: bool,
+    /// Restore, follow or promote the backup of a secure cluster although this cluster is open. Anyone who
+    /// reaches a node can then read and change the data
+    #[arg(long, conflicts_with = "abandon")]
+    insecure: bool,
     /// Wait for the restore to finish, as the command does anyway
     #[arg(long = "wait")]
     _wait: bool,
@@ -99,6 +103,7 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: RestoreArg
         follow: args.follow,
         promote: args.promote,
         force: args.force,
+        insecure: args.insecure,
         ..RunRequest::default()
     };
     let bar = Progress::spinner();
@@ -106,7 +111,11 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: RestoreArg
     client.endpoints().await?;
     let progress = run_with_failover(client, &global.endpoints.0, &request, &bar).await?;
     drop(bar);
-    report_result(global, &request, &progress)
+    report_result(global, &request, &progress)?;
+    if !request.follow && !request.abandon {
+        super::first_backup::warn_if_unscheduled(client).await;
+    }
+    Ok(())
 }
 
 /// Runs a restore on the first of `endpoints` that accepts it, and fails over to another if that node fails.

@@ -6,6 +6,8 @@
 //!   PREFIX/continuous/CHAIN/SEGMENT/N.json           point N; written after its rows
 //!   PREFIX/continuous/bases/CHAIN-JOB.json           the place of a dump in the chain
 //!   PREFIX/continuous/promoted/RESTORE               empty; an operator has promoted that standby
+//!   PREFIX/continuous/ended/CHAIN                    empty; the source ended that chain and kept serving
+//!   PREFIX/writers/N.json                            a claim, which names the prefix's writer
 //! ```
 //!
 //! A *point* is a state of the whole cluster, and its *increment* is the rows that changed since the previous
@@ -69,6 +71,21 @@ pub struct Point {
     pub access: Option<ManifestAccess>,
     /// The id of the cutover that had fenced the cluster before this point, or 0.
     pub cutover: u64,
+    /// The [history](crate::Claim::history) of the chain. Releases up to 0.2.0 write none, which is 0.
+    #[serde(default)]
+    pub history: u64,
+    /// Where a standby can ask whether the source still runs. Releases up to 0.2.0 write none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<PointSource>,
+}
+
+/// The cluster that wrote a point.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct PointSource {
+    /// Its bootstrap id.
+    pub bootstrap: u64,
+    /// The client addresses of its controller's nodes.
+    pub addresses: Vec<String>,
 }
 
 impl Point {
@@ -271,13 +288,13 @@ struct JsonHeader {
     blake3: Digest,
 }
 
-fn to_json(content: &impl Serialize) -> Vec<u8> {
-    let content = serde_json::to_vec(content).expect("a point or base always serializes");
+pub(crate) fn to_json(content: &impl Serialize) -> Vec<u8> {
+    let content = serde_json::to_vec(content).expect("a point, base or claim always serializes");
     let header = JsonHeader { format: FORMAT, blake3: Digest::of(&content) };
     [serde_json::to_vec(&header).expect("a header always serializes"), content].join(&b'\n')
 }
 
-fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ChainError> {
+pub(crate) fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ChainError> {
     let mut lines = bytes.splitn(2, |byte| *byte == b'\n');
     let header: JsonHeader = serde_json::from_slice(lines.next().unwrap_or_default()).map_err(corrupt)?;
     if header.format > FORMAT {
@@ -288,7 +305,7 @@ fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ChainError> {
     serde_json::from_slice(content).map_err(corrupt)
 }
 
-fn ensure(condition: bool, reason: &str) -> Result<(), ChainError> {
+pub(crate) fn ensure(condition: bool, reason: &str) -> Result<(), ChainError> {
     if condition { Ok(()) } else { Err(corrupt(reason)) }
 }
 

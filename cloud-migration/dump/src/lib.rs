@@ -34,6 +34,7 @@
 mod block;
 mod chain;
 mod cipher;
+mod claim;
 mod digest;
 mod error;
 pub mod escape;
@@ -53,8 +54,9 @@ mod varint;
 mod writer;
 
 pub use block::Codec;
-pub use chain::{Base, CONTINUOUS_PREFIX, ChainError, IncrementObject, Point, ShardRows};
+pub use chain::{Base, CONTINUOUS_PREFIX, ChainError, IncrementObject, Point, PointSource, ShardRows};
 pub use cipher::{Cipher, CipherError};
+pub use claim::Claim;
 pub use digest::{Digest, FileHasher, md5};
 pub use error::{DumpError, FileSection};
 pub use header::{FORMAT, FileHeader, ShardMetadata};

@@ -8,9 +8,12 @@
 //! without it, and otherwise fails. It never falls back to an earlier point.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
-use flotilla_dump::{Base, CONTINUOUS_PREFIX, ChainError, IncrementObject, Manifest, Point, ShardRows};
+use flotilla_dump::{
+    Base, CONTINUOUS_PREFIX, ChainError, Claim, IncrementObject, Manifest, Point, ShardRows,
+};
 use futures::{StreamExt, TryStreamExt};
 
 use crate::error::ObjstoreError;
@@ -95,12 +98,13 @@ impl Target {
         Ok(manifest)
     }
 
-    /// Checks that the first point of `base` is the one that it was written with.
+    /// Returns the first point of `base`, after checking that it is the one that the base was written with.
     ///
     /// # Errors
     /// Returns [`ObjstoreError::Chain`] if it is not, or fails as [`Self::require_point`] does.
-    pub async fn check_first_point(&self, base: &Base) -> Result<(), ObjstoreError> {
-        check_first_point(base, &self.require_point(base.chain, base.first).await?)
+    pub async fn check_first_point(&self, base: &Base) -> Result<Point, ObjstoreError> {
+        let first = self.require_point(base.chain, base.first).await?;
+        check_first_point(base, &first).map(|()| first)
     }
 
     /// Returns the newest base, or `None` if the target has no point that can be restored.
@@ -171,7 +175,8 @@ impl Target {
             let when = if at_ms.is_some() { " at or before that time" } else { "" };
             return Err(ObjstoreError::Invalid(format!(
                 "there is no restorable point{when}; check that the URL is that of a schedule with \
-                 --continuous whose first full backup is done: `flotilla backup list URL` shows the times"
+                 --continuous, and wait for its first full backup with `flotilla backup schedule --wait` on the \
+                 source: `flotilla backup list URL` shows the times"
             )));
         };
         let mut found = self.search(base.chain, base.first, limit_ms).await?;
@@ -290,38 +295,12 @@ impl Target {
         Ok(bases)
     }
 
-    /// Returns the id for a new chain of `cluster`. Writing point 0 claims it.
+    /// Returns the id for a new chain. Writing point 0 takes it.
     ///
     /// # Errors
-    /// Returns [`ObjstoreError::Invalid`] if the target has the chains of another cluster, because a restore
-    /// could not tell them apart. Otherwise fails as [`Self::require_point`] does.
-    pub async fn next_chain(&self, cluster: &str) -> Result<u64, ObjstoreError> {
-        let Some(newest) = self.list_chains().await?.pop() else { return Ok(1) };
-        let owner = match self.require_point(newest, 0).await {
-            Err(error) if error.is_damage() => {
-                let number = self.any_point_number(newest).await?.ok_or(error)?;
-                self.require_point(newest, number).await?.cluster
-            }
-            first => first?.cluster,
-        };
-        if owner != cluster {
-            return Err(ObjstoreError::Invalid(format!(
-                "the target holds the continuous backup of cluster {owner}, and this is cluster {cluster}; \
-                 choose another prefix"
-            )));
-        }
-        Ok(newest.saturating_add(1))
-    }
-
-    /// Checks that no other cluster has claimed the prefix, which it can once someone has emptied it.
-    ///
-    /// # Errors
-    /// Fails as [`Self::next_chain`] does, except that a corrupt point 0 passes.
-    pub async fn check_owner(&self, cluster: &str) -> Result<(), ObjstoreError> {
-        match self.next_chain(cluster).await {
-            Err(error) if error.is_damage() => Ok(()),
-            other => other.map(drop),
-        }
+    /// Returns a [request error](ObjstoreError#request-errors).
+    pub async fn next_chain(&self) -> Result<u64, ObjstoreError> {
+        Ok(self.list_chains().await?.pop().map_or(1, |newest| newest.saturating_add(1)))
     }
 
     /// Writes `point`, which commits it. The objects of its increment must have been written.
@@ -369,6 +348,26 @@ impl Target {
         Ok(self.head(&promotion_key(restore)).await?.is_some())
     }
 
+    /// Records that the source has ended its newest chain on purpose, and is still running.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors).
+    pub async fn put_end(&self) -> Result<(), ObjstoreError> {
+        let Some(chain) = self.list_chains().await?.pop() else { return Ok(()) };
+        match self.put(&end_key(chain), Bytes::new(), WriteMode::CreateOnly).await {
+            Err(ObjstoreError::Exists { .. }) => Ok(()),
+            other => other,
+        }
+    }
+
+    /// Returns whether [`Self::put_end`] has recorded the end of `chain`.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors).
+    pub async fn has_end(&self, chain: u64) -> Result<bool, ObjstoreError> {
+        Ok(self.head(&end_key(chain)).await?.is_some())
+    }
+
     /// Takes the dump of `job` and all older ones out of `chain`, and deletes the points up to `after`, which
     /// preceded that dump. Later points stay for a restore that is running, or a standby that lags.
     ///
@@ -394,17 +393,17 @@ impl Target {
         Ok(())
     }
 
-    /// Deletes the chains that have no base and an id below `below`. They must have ended.
+    /// Deletes the chains that have no base and an id in `ids`. They must have ended.
     ///
     /// # Errors
     /// Stops at the first [request error](ObjstoreError#request-errors). Calling it again is safe.
-    pub async fn delete_unused_chains(&self, below: u64) -> Result<(), ObjstoreError> {
-        self.delete_partial_files(Base::PREFIX, below.saturating_sub(1)).await?;
-        self.delete_partial_files(Point::FIRST_PREFIX, below.saturating_sub(1)).await?;
+    pub async fn delete_unused_chains(&self, ids: Range<u64>) -> Result<(), ObjstoreError> {
+        self.delete_partial_files(Base::PREFIX, ids.end.saturating_sub(1)).await?;
+        self.delete_partial_files(Point::FIRST_PREFIX, ids.end.saturating_sub(1)).await?;
         let bases = self.list_bases().await?;
         let mut chains = self.list_chains().await?;
         let newest = chains.last().copied();
-        chains.retain(|chain| *chain < below && bases.iter().all(|base| base.0 != *chain));
+        chains.retain(|chain| ids.contains(chain) && bases.iter().all(|base| base.0 != *chain));
         for chain in chains {
             let prefix = Point::chain_prefix(chain);
             while self.delete_points(self.list_some_objects(&prefix, LIST_BATCH).await?, u64::MAX).await? {}
@@ -534,7 +533,7 @@ impl Target {
     }
 
     /// Returns the number of some point of `chain` other than point 0.
-    async fn any_point_number(&self, chain: u64) -> Result<Option<u64>, ObjstoreError> {
+    pub(crate) async fn any_point_number(&self, chain: u64) -> Result<Option<u64>, ObjstoreError> {
         let listed = self.list_some_objects(&Point::chain_prefix(chain), LIST_BATCH).await?;
         let mut points = listed.iter().filter(|object| object.key.ends_with(".json"));
         Ok(points.find_map(|object| Some(parse_key(&object.key)?.0)))
@@ -557,7 +556,7 @@ impl Target {
         Ok(chains)
     }
 
-    async fn get_json<T>(
+    pub(crate) async fn get_json<T>(
         &self,
         key: String,
         parse: fn(&str, &[u8]) -> Result<T, ChainError>,
@@ -612,6 +611,10 @@ impl ChainScan<'_> {
     }
 }
 
+fn end_key(chain: u64) -> String {
+    format!("{CONTINUOUS_PREFIX}ended/{chain:06}")
+}
+
 fn promotion_key(restore: u64) -> String {
     format!("{CONTINUOUS_PREFIX}promoted/{restore:016x}")
 }
@@ -624,10 +627,13 @@ fn check_first_point(base: &Base, first: &Point) -> Result<(), ObjstoreError> {
     Err(ObjstoreError::Chain { key: Base::key(base.chain, base.job), error })
 }
 
-/// Splits the name of an object of a continuous backup, `NUMBER[-SUFFIX].EXTENSION`, into its number and its
-/// suffix. Returns `None` for any other key.
+/// Splits the name of a claim or an object of a continuous backup, `NUMBER[-SUFFIX].EXTENSION`, into its
+/// number and its suffix. Returns `None` for any other key.
 pub(crate) fn parse_key(key: &str) -> Option<(u64, &str)> {
-    let (_, name) = key.strip_prefix(CONTINUOUS_PREFIX)?.rsplit_once('/')?;
+    let name = match key.strip_prefix(Claim::PREFIX) {
+        Some(name) => name,
+        None => key.strip_prefix(CONTINUOUS_PREFIX)?.rsplit_once('/')?.1,
+    };
     let stem = name.strip_suffix(".json").or_else(|| name.strip_suffix(".rows"))?;
     let (number, suffix) = stem.split_once('-').unwrap_or((stem, ""));
     Some((number.parse().ok()?, suffix))

@@ -23,6 +23,24 @@ pub struct Orphans {
     pub skipped: Vec<ListedUpload>,
 }
 
+impl Orphans {
+    /// Removes what lies outside the migration directories in `own`, and returns the directories of that.
+    pub fn retain_directories(&mut self, own: &BTreeSet<String>) -> BTreeSet<String> {
+        let mut others = BTreeSet::new();
+        let mut is_own = |key: &str| {
+            let directory = migration_prefix(key).unwrap_or_default();
+            let is_own = own.contains(directory);
+            if !is_own {
+                others.insert(directory.to_owned());
+            }
+            is_own
+        };
+        self.objects.retain(|object| is_own(&object.key));
+        self.uploads.retain(|upload| is_own(&upload.key));
+        others
+    }
+}
+
 impl Target {
     /// Finds unreferenced objects and incomplete multipart uploads in migration directories.
     ///

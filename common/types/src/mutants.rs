@@ -160,6 +160,8 @@ mutants! {
     PointBelowBase = "point-below-base",
     /// Retention deletes a base before a newer one can be restored from.
     LastBaseDeleted = "last-base-deleted",
+    /// Any cluster with the id of a backup's writer may write to its prefix, and a standby follows it.
+    WriterKnownById = "writer-known-by-id",
     /// A standby does not finish applying its committed round after an interruption.
     StandbyForgetsRound = "standby-forgets-round",
     /// A standby applies a round before its controller has committed it.

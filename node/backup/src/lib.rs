@@ -45,9 +45,11 @@
 //!
 //! `service`, `freeze_service` and `rest` are the APIs. `preflight` checks a migration before it starts.
 //! `schedule` starts and deletes scheduled backups. `restore` loads a dump into an empty cluster.
-//! `archive` adds the points of a continuous backup between the scheduled ones.
+//! `archive` adds the points of a continuous backup between the scheduled ones. `claim` proves that this
+//! cluster is the writer of the schedule's prefix, and `schedule_request` prepares a change of the schedule.
 
 mod archive;
+mod claim;
 mod context;
 mod cut;
 mod cutover;
@@ -63,6 +65,7 @@ mod preflight;
 mod rest;
 mod restore;
 mod schedule;
+mod schedule_request;
 mod service;
 mod shared_directory;
 mod staging;

@@ -7,13 +7,14 @@
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{BackupDeleted, Kind, RunSchedule};
-use flotilla_cloud_migration::{BackupRecord, BackupSchedule, Backups, Command, Job, JobTarget};
+use flotilla_cloud_migration::{BackupRecord, BackupSchedule, Backups, Command, Job, JobFailure, JobTarget};
 use flotilla_objstore::ObjstoreError;
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
+use super::claim::{self, ClaimError, Intent};
 use super::{archive, preflight, target};
 use crate::BackupContext;
 
@@ -28,6 +29,7 @@ pub async fn run(context: BackupContext) {
         Box::pin(start_backups(&context)),
         Box::pin(delete_backups(&context)),
         Box::pin(archive::run(&context)),
+        Box::pin(claim::watch(&context)),
     );
 }
 
@@ -91,8 +93,7 @@ async fn start_backups(context: &BackupContext) {
         } else if backups.is_due(now_ms) && !is_too_early && is_idle(&group) {
             // Without these checks, each attempt would freeze the healthy groups while another one is down.
             drop(group);
-            let target = schedule.target.clone().unwrap_or_default();
-            preflight::check_cluster(context, &target).await
+            Box::pin(check_start(context, schedule)).await
         } else {
             continue;
         };
@@ -115,6 +116,19 @@ async fn start_backups(context: &BackupContext) {
     }
 }
 
+/// Renews the claim on the prefix. Returns why the backup that is due must not start, if there is a reason.
+async fn check_start(context: &BackupContext, schedule: &BackupSchedule) -> Option<JobFailure> {
+    let target = schedule.target.clone().unwrap_or_default();
+    if let Some(failure) = preflight::check_cluster(context, &target).await {
+        return Some(failure);
+    }
+    let renew = async {
+        let prefix = target::open(&context.env, &Job { target: Some(target), ..Job::default() })?;
+        claim::claim(context, &prefix, schedule, Intent::Renew).await
+    };
+    Box::pin(renew).await.err().map(|error| error.to_failure())
+}
+
 /// Returns whether neither a job nor a restore is in progress.
 fn is_idle(group: &Group<ShardCtrler>) -> bool {
     let machine = group.machine();
@@ -127,11 +141,20 @@ async fn delete_backups(context: &BackupContext) {
         sleep_until(context.store.aligned_deadline(POLL_INTERVAL)).await;
         let Some(group) = context.replicas.controller().filter(Group::is_leader) else { continue };
         let backups = group.machine().backups().clone();
-        let cluster = group.machine().registry().cluster.clone();
         // The deletion may be slow, and must not keep a replica that has stopped from closing.
         drop(group);
         let Some(expired) = backups.next_deletion() else { continue };
-        let result = delete_backup(context, &cluster, &backups, expired).await;
+        let result = match Box::pin(delete_backup(context, &backups, expired)).await {
+            Err(DeleteError::Target(ObjstoreError::Undeletable { .. })) => {
+                let url = &expired.url;
+                warn!(
+                    url,
+                    "the bucket forbids deletion, so the expired backup stays until a lifecycle rule removes it"
+                );
+                Ok(false)
+            }
+            result => result.map(|()| true).map_err(|error| error.to_string()),
+        };
         let error = result.clone().err().unwrap_or_default();
         let is_withdrawal = expired.needs_withdrawal();
         let kind = Some(Kind::BackupDeleted(BackupDeleted { error, is_withdrawal }));
@@ -139,8 +162,9 @@ async fn delete_backups(context: &BackupContext) {
             debug!(url = expired.url, %error, "cannot record the deletion of a backup; will retry");
         }
         match result {
-            Ok(()) if is_withdrawal => info!(url = expired.url, "expired backup withdrawn from its chain"),
-            Ok(()) => info!(url = expired.url, "expired backup deleted"),
+            Ok(false) => {}
+            Ok(true) if is_withdrawal => info!(url = expired.url, "expired backup withdrawn from its chain"),
+            Ok(true) => info!(url = expired.url, "expired backup deleted"),
             Err(error) => {
                 warn!(url = expired.url, error, "cannot delete an expired backup; will retry");
                 sleep(DELETE_RETRY_DELAY).await;
@@ -149,49 +173,61 @@ async fn delete_backups(context: &BackupContext) {
     }
 }
 
+/// Why an expired backup is still there.
+#[derive(Debug, thiserror::Error)]
+enum DeleteError {
+    #[error(transparent)]
+    Target(#[from] ObjstoreError),
+    #[error(transparent)]
+    Claim(#[from] ClaimError),
+    #[error("no newer backup is retained")]
+    NoNewerBackup,
+    #[error("it is kept because the newest backup, {url}, is missing or damaged: {error}")]
+    NewestDamaged { url: String, error: ObjstoreError },
+}
+
 /// Withdraws `expired` from its chain, or deletes its manifest and then its files. It is safe to repeat.
 async fn delete_backup(
     context: &BackupContext,
-    cluster: &str,
     backups: &Backups,
     expired: &BackupRecord,
-) -> Result<(), String> {
-    let base = backups.schedule.as_ref().and_then(|schedule| schedule.target.clone()).unwrap_or_default();
-    let open = |record: &BackupRecord| {
-        let target = Some(JobTarget { url: record.url.clone(), ..base.clone() });
+) -> Result<(), DeleteError> {
+    let (schedule, newest) =
+        backups.schedule.as_ref().zip(backups.kept.last()).ok_or(DeleteError::NoNewerBackup)?;
+    let open = |url: &str| {
+        let target = Some(JobTarget { url: url.to_owned(), ..schedule.target.clone().unwrap_or_default() });
         target::open(&context.env, &Job { target, ..Job::default() })
     };
-    let describe = |error: ObjstoreError| error.to_string();
     // Someone may have deleted the newest backup, or the target may be a mount that is missing on this node.
-    let newest = backups.kept.last().ok_or("no newer backup is retained")?;
-    let dump = open(newest).map_err(describe)?;
+    let dump = open(&newest.url)?;
     match Box::pin(async { dump.check_lengths(&dump.get_manifest().await?).await }).await {
         Err(error) if error.is_damage() => {
-            let url = &newest.url;
-            return Err(format!(
-                "it is kept because the newest backup, {url}, is missing or damaged: {error}"
-            ));
+            return Err(DeleteError::NewestDamaged { url: newest.url.clone(), error });
         }
-        checked => checked.map_err(describe)?,
+        checked => checked?,
+    }
+    let prefix = open(schedule.url())?;
+    let claim = Box::pin(claim::claim(context, &prefix, schedule, Intent::Check)).await?;
+    // A takeover since `backups` was read has made retention forget this backup.
+    let latest = context.job_client.backups().await.map_err(ClaimError::from)?.backups.unwrap_or_default();
+    if latest.expired.iter().all(|record| record.job != expired.job) {
+        return Ok(());
     }
     if expired.chain > 0 {
-        let job = Job { target: Some(base.clone()), ..Job::default() };
-        let chains = target::open(&context.env, &job).map_err(describe)?;
-        match Box::pin(chains.check_owner(cluster)).await {
-            // The key of a chain may have been retired since continuous backup was turned off.
-            Err(ObjstoreError::Key(_)) if backups.chain.is_none() => {}
-            checked => checked.map_err(describe)?,
-        }
-        let unused = backups.last_unused_point(expired.chain);
-        chains.expire_base(expired.chain, expired.job, unused).await.map_err(describe)?;
+        prefix.expire_base(expired.chain, expired.job, backups.last_unused_point(expired.chain)).await?;
         if expired.needs_withdrawal() {
             return Ok(());
         }
-        chains.delete_unused_chains(backups.oldest_used_chain(expired)).await.map_err(describe)?;
+        if let Some(claim) = &claim {
+            prefix.delete_unused_chains(claim.first_chain..backups.oldest_used_chain(expired)).await?;
+        }
     }
-    let target = open(expired).map_err(describe)?;
-    target.delete_objects(&expired.directory).await.map_err(describe)?;
+    let target = open(&expired.url)?;
+    target.delete_objects(&expired.directory).await?;
     target.remove_if_empty().await;
+    if claim.is_some() {
+        prefix.delete_old_claims().await?;
+    }
     Ok(())
 }
 

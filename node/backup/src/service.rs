@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use flotilla_cloud_migration::command::{Create, Empty, Forget, Kind, SetSchedule};
 use flotilla_cloud_migration::{
-    BackupSchedule, ChangeCutoverRequest, Command, CutoverState, Job, JobOptions, JobTarget,
+    ChangeCutoverRequest, Command, CutoverState, Job, JobOptions, JobState, JobTarget,
 };
 use flotilla_node_data::replica::HostedReplica;
 use flotilla_node_data::status::redact;
+use flotilla_objstore::ObjstoreError;
 use flotilla_proto::migration_v1::migration_service_server::MigrationService;
 use flotilla_proto::migration_v1::{
     CancelRequest, ChangeCode, ChangeResponse, CheckDirectoryRequest, CheckDirectoryResponse, FilesRequest,
@@ -32,10 +33,10 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
-use super::archive::{self, writer::IncrementWriter};
+use super::archive::writer::IncrementWriter;
 use super::job_client::JobClient;
-use super::target::record_key;
-use super::{dumper, preflight};
+use super::target::{job_failure, open_fail_fast, record_key};
+use super::{dumper, preflight, schedule_request};
 use crate::BackupContext;
 
 /// The maximum number of files in one page of the `Files` RPC.
@@ -68,12 +69,19 @@ impl Consistency {
 pub struct MigrationHandler {
     context: BackupContext,
     preflights: Semaphore,
+    /// Has one permit, for the change of the schedule that is in progress.
+    schedule_changes: Semaphore,
     increments: IncrementWriter,
 }
 
 impl MigrationHandler {
     pub fn new(context: BackupContext) -> Self {
-        Self { context, preflights: Semaphore::new(PREFLIGHTS_MAX), increments: IncrementWriter::default() }
+        Self {
+            context,
+            preflights: Semaphore::new(PREFLIGHTS_MAX),
+            schedule_changes: Semaphore::new(1),
+            increments: IncrementWriter::default(),
+        }
     }
 
     /// Returns the progress of this node's worker, and the groups that it could dump.
@@ -124,17 +132,16 @@ impl MigrationHandler {
         Ok(preflight::run(&self.context, target, options).await)
     }
 
-    /// Returns why `schedule` is invalid, if it is.
-    async fn refuse_schedule(&self, request_id: u64, schedule: &BackupSchedule) -> Option<String> {
-        if let Err(refusal) = schedule.validate() {
-            return Some(refusal.message);
+    /// Returns the response to a request to start a backup at the prefix of a schedule.
+    async fn refuse_scheduled_prefix(&self, target: Option<JobTarget>) -> Option<ChangeResponse> {
+        let target = open_fail_fast(&self.context.env, &Job { target, ..Job::default() }).ok()?;
+        // The job owner checks again, and reports any other error.
+        match Box::pin(target.check_not_scheduled()).await {
+            Err(error @ ObjstoreError::Invalid(_)) => {
+                Some(schedule_request::failed(ChangeCode::Refused, job_failure(&error, JobState::Init)))
+            }
+            _ => None,
         }
-        if schedule.point_interval_ms == 0 || !self.is_leader() || self.is_repeated(request_id) {
-            return None;
-        }
-        let _permit = self.preflights.try_acquire().ok()?;
-        archive::refuse_target(&self.context.env, &self.context.topology.current().registry.cluster, schedule)
-            .await
     }
 
     fn leader_hint(&self) -> LeaderHint {
@@ -310,6 +317,10 @@ impl MigrationService for MigrationHandler {
                     ..ChangeResponse::default()
                 }));
             }
+            if let Some(response) = self.refuse_scheduled_prefix(target.clone()).await {
+                audit::outcome(response.code().as_str_name());
+                return Ok(Response::new(response));
+            }
         }
         let kind = Some(Kind::Create(Create { target, options }));
         self.propose_command(request_id, Command { id: 0, epoch: 0, kind }).await.map(Response::new)
@@ -435,22 +446,42 @@ impl MigrationService for MigrationHandler {
         &self,
         request: Request<SetScheduleRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let SetScheduleRequest { request_id, mut schedule } = request.into_inner();
-        record_key(&self.context.env, schedule.as_mut().and_then(|schedule| schedule.target.as_mut()));
-        match &schedule {
-            Some(schedule) => audit_target(schedule.target.as_ref()),
+        let request = request.into_inner();
+        match &request.schedule {
             None => audit::detail(format_args!("remove the schedule")),
+            Some(schedule) if request.take_over => {
+                audit::detail(format_args!("take over target {}", redact::url(schedule.url())));
+            }
+            Some(schedule) => audit_target(schedule.target.as_ref()),
         }
-        // Validate first, so that an oversized request never reaches the log.
-        if let Some(schedule) = &schedule
-            && let Some(message) = self.refuse_schedule(request_id, schedule).await
-        {
-            audit::outcome(ChangeCode::Invalid.as_str_name());
-            let code = ChangeCode::Invalid.into();
-            return Ok(Response::new(ChangeResponse { code, message, ..ChangeResponse::default() }));
+        // Each change is merged with the result of the previous one.
+        let _guard = self.schedule_changes.acquire().await;
+        let is_readable = self.read_jobs(Consistency::Linearizable).await?.is_some();
+        let controller = self.context.replicas.controller().filter(|group| is_readable && group.is_leader());
+        let Some(state) = controller.map(|group| group.machine()) else {
+            return Ok(Response::new(self.redirect_response()));
+        };
+        let refuse = |response: ChangeResponse| {
+            audit::outcome(response.code().as_str_name());
+            Ok(Response::new(response))
+        };
+        let schedule = match schedule_request::merge(&self.context, state.backups(), &request) {
+            Ok(schedule) => schedule,
+            Err(invalid) => return refuse(schedule_request::refusal(ChangeCode::Invalid, invalid.message)),
+        };
+        if let Some(schedule) = schedule.as_ref().filter(|_| !self.is_repeated(request.request_id)) {
+            let checked = schedule_request::refuse_target(&self.context, &state, schedule, request.take_over);
+            if let Some(response) = Box::pin(checked).await {
+                return refuse(response);
+            }
         }
-        let kind = Some(Kind::SetSchedule(SetSchedule { schedule }));
-        self.propose_command(request_id, Command { id: 0, epoch: 0, kind }).await.map(Response::new)
+        let kind = Some(Kind::SetSchedule(SetSchedule { schedule: schedule.clone() }));
+        let response = self.propose_command(request.request_id, Command { id: 0, epoch: 0, kind }).await?;
+        if response.code() == ChangeCode::Accepted {
+            let old = state.backups().schedule.as_ref();
+            Box::pin(schedule_request::announce_end(&self.context, old, schedule.as_ref())).await;
+        }
+        Ok(Response::new(response))
     }
 
     async fn get_backups(

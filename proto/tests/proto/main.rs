@@ -130,7 +130,7 @@ fn missing_comment_is_detected_for_every_kind_of_element() {
         }
         reported
     };
-    let reported = [reported("freeze.proto"), reported("migration.proto")].concat();
+    let reported = [reported("freeze.proto"), reported("job.proto")].concat();
     for name in [
         "flotilla.freeze.v1.FreezeService",
         "flotilla.freeze.v1.FreezeService.Step",

@@ -17,9 +17,9 @@ use flotilla_shardctrler_testkit::{TestCtrler, create_job, migration};
 use flotilla_types::cluster_version::{FIRST, SECOND};
 
 const MINUTE: u64 = 60_000;
-const HOUR: u64 = 60 * MINUTE;
+pub const HOUR: u64 = 60 * MINUTE;
 /// 2024-02-29 00:00:00 UTC.
-const MIDNIGHT: u64 = 1_709_164_800_000;
+pub const MIDNIGHT: u64 = 1_709_164_800_000;
 
 /// A controller with one group, and its leader's clock.
 pub struct Cluster {
@@ -35,11 +35,11 @@ pub fn hourly(url: &str, keep: u32) -> BackupSchedule {
     BackupSchedule { target: target(url), interval_ms: HOUR, keep, ..BackupSchedule::default() }
 }
 
-fn continuous(keep: u32) -> BackupSchedule {
+pub fn continuous(keep: u32) -> BackupSchedule {
     BackupSchedule { point_interval_ms: 5000, ..hourly("s3://b/p/", keep) }
 }
 
-fn failure() -> JobFailure {
+pub fn failure() -> JobFailure {
     JobFailure { code: "target_denied".to_owned(), ..JobFailure::default() }
 }
 
@@ -136,13 +136,13 @@ impl Cluster {
     }
 
     /// Records a point, as a leader does that has read the chain id `epoch`.
-    fn record_point(&mut self, epoch: u64, (chain, number): (u64, u64), base: u64) -> Code {
+    pub fn record_point(&mut self, epoch: u64, (chain, number): (u64, u64), base: u64) -> Code {
         let target = self.backups().schedule.and_then(|schedule| schedule.target);
         let point = RecordPoint { target, chain, number, base, time_ms: self.now_ms, ..Default::default() };
         self.ctrler.apply(migration(0, epoch, Kind::RecordPoint(point))).code()
     }
 
-    fn back_up_at(&mut self, now_ms: u64) -> u64 {
+    pub fn back_up_at(&mut self, now_ms: u64) -> u64 {
         let id = self.run_at(now_ms).expect("a backup is due");
         self.complete(id);
         id

@@ -15,6 +15,7 @@ pub(super) fn follow_schedule(old: &Backups, new: &mut Backups, now_ms: u64) {
     let fresh = || ChainRecord { since_ms: now_ms, ..ChainRecord::default() };
     new.chain = is_on.then(|| new.chain.take().unwrap_or_else(fresh));
     new.newest_chain = old.newest_chain;
+    new.claims.clone_from(&old.claims);
     new.must_stop_archiving = !is_on && (old.chain.is_some() || old.must_stop_archiving);
     // A chain has one encryption key, so that the previous key can be retired with its backups.
     let key_id = |backups: &Backups| Some(backups.schedule.as_ref()?.target.as_ref()?.key_id.clone());
@@ -46,6 +47,11 @@ pub(super) fn record_point(
             }
             backups.newest_chain = point.chain;
             *chain = ChainRecord { id: point.chain, ..chain.ended() };
+        }
+        let url = point.target.as_ref().map_or("", |target| target.url.trim_end_matches('/'));
+        if let Some(claim) = backups.claims.iter_mut().find(|claim| claim.url == url) {
+            claim.chain = point.chain;
+            claim.point = point.number;
         }
         chain.number = point.number;
         chain.time_ms = point.time_ms;

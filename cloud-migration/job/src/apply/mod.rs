@@ -2,6 +2,7 @@
 //! they write, so a refused command changes nothing.
 
 mod chain;
+mod claim;
 mod cutover;
 mod files;
 mod freeze;
@@ -81,6 +82,8 @@ fn dispatch(store: &mut impl JobStore, command: &Command, now_ms: u64) -> Result
         Kind::BackupDeleted(request) => schedule::record_deletion(store, command.id, request),
         Kind::RecordPoint(point) => chain::record_point(store, command.epoch, point),
         Kind::ArchivingStopped(_) => Ok(chain::record_stop(store)),
+        Kind::RecordClaim(request) => claim::record(store, command.epoch, request, clock_ms),
+        Kind::ScheduleRefused(request) => claim::record_refusal(store, command.epoch, request, clock_ms),
         Kind::SkipFreezeIds(id) => {
             store.skip_freeze_ids(SKIPPED_FREEZE_ID_MAX.min(*id));
             Ok(ApplyResult::default())

@@ -143,7 +143,7 @@ fn start_job(
         Err(error) => return Err(error),
     };
     let job = super::find_job(store, id)?;
-    // The job's directory name makes the name unique, also among clusters that share the prefix.
+    // The job's directory name makes the name unique, also among the successive writers of the prefix.
     let url = format!("{}/{}-{}", schedule.url(), format_utc(now_ms), job.directory());
     store.put_job(Job { target: Some(JobTarget { url, ..target }), ..job });
     Ok(Ok(id))
@@ -241,7 +241,12 @@ fn due_after(store: &impl JobStore, schedule: &BackupSchedule, last_ms: u64, now
     schedule.next_due_ms(last_ms.min(now_ms).saturating_add(schedule.interval_ms / 2).max(now_ms))
 }
 
-fn record_failure(backups: &mut Backups, schedule: &BackupSchedule, failure: JobFailure, now_ms: u64) {
+pub(super) fn record_failure(
+    backups: &mut Backups,
+    schedule: &BackupSchedule,
+    failure: JobFailure,
+    now_ms: u64,
+) {
     let delay_ms = (RETRY_DELAY_MS_MIN << backups.failures.min(16)).min(RETRY_DELAY_MS_MAX);
     backups.retry_ms = now_ms.saturating_add(delay_ms.min(schedule.interval_ms));
     backups.failures = backups.failures.saturating_add(1);
@@ -273,7 +278,7 @@ pub(super) fn record_deletion(
     Ok(ApplyResult { id, ..ApplyResult::default() })
 }
 
-fn check_clock(now_ms: u64) -> Result<(), Refusal> {
+pub(super) fn check_clock(now_ms: u64) -> Result<(), Refusal> {
     let message = "the clock of the controller's leader differs from its followers'; correct it, then retry";
     if now_ms == 0 { Err(Refusal::refused(message)) } else { Ok(()) }
 }

@@ -107,6 +107,7 @@ fn commit(standby: &mut Standby, staged: &StagedPoint) -> Result<(), Refusal> {
     standby.point_ms = staged.time_ms;
     if let Some(rules) = &staged.access {
         standby.access_digest = rules.digest();
+        standby.secured = rules.was_secured();
     }
     standby.committed_round = standby.revision;
     standby.revision += 1;

@@ -9,9 +9,9 @@ use flotilla_dump::{Base, IncrementObject, Manifest, Point, ShardMetadata, Shard
 use flotilla_objstore::{ChainReport, ObjstoreError, Target, VerifyDepth};
 
 /// A directory with chains, in which point N of chain C has the time `100_000 * C + 10 * N`.
-struct Backup {
+pub struct Backup {
     dir: tempfile::TempDir,
-    target: Target,
+    pub target: Target,
 }
 
 fn object() -> (IncrementObject, Vec<u8>) {
@@ -32,7 +32,7 @@ fn point(chain: u64, number: u64) -> Point {
 }
 
 impl Backup {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         Self { target: crate::directory::open(dir.path()), dir }
     }
@@ -41,13 +41,13 @@ impl Backup {
         self.dir.path().join(key)
     }
 
-    fn write(&self, key: &str, bytes: &[u8]) {
+    pub fn write(&self, key: &str, bytes: &[u8]) {
         fs::create_dir_all(self.path(key).parent().unwrap()).unwrap();
         fs::write(self.path(key), bytes).unwrap();
     }
 
     /// Writes a chain with a base after each point in `bases`, whose number is also the base's job id.
-    fn add_chain(&self, chain: u64, numbers: RangeInclusive<u64>, bases: &[u64]) {
+    pub fn add_chain(&self, chain: u64, numbers: RangeInclusive<u64>, bases: &[u64]) {
         let (object, bytes) = object();
         self.write(&Point::key(chain, 0), &point(chain, 0).to_json());
         for number in numbers {
@@ -108,27 +108,14 @@ async fn search_among_a_million_points_reads_a_few_dozen() {
 }
 
 #[tokio::test]
-async fn neither_a_deposed_leader_nor_another_cluster_can_add_to_a_chain() {
+async fn deposed_leader_cannot_replace_a_point() {
     let Backup { target, dir: _dir } = Backup::new();
-    assert_eq!(target.next_chain("theirs").await.unwrap(), 1);
+    assert_eq!(target.next_chain().await.unwrap(), 1);
     target.put_point(&point(1, 0)).await.unwrap();
     target.put_point(&point(1, 0)).await.expect("a retry succeeds");
     let other = target.put_point(&Point { time_ms: 1, ..point(1, 0) }).await;
     assert!(matches!(other, Err(ObjstoreError::Exists { .. })), "{other:?}");
-    assert_eq!(target.next_chain("ours").await.unwrap(), 2);
-    assert!(target.next_chain("theirs").await.unwrap_err().to_string().contains("choose another prefix"));
-}
-
-#[tokio::test]
-async fn owner_check_refuses_another_cluster_but_not_a_corrupt_first_point() {
-    let backup = Backup::new();
-    backup.add_chain(1, 1..=2, &[0]);
-    backup.target.check_owner("ours").await.unwrap();
-    assert!(matches!(backup.target.check_owner("theirs").await, Err(ObjstoreError::Invalid(_))));
-    backup.write(&Point::key(1, 0), b"corrupt");
-    backup.target.check_owner("ours").await.expect("retention goes on");
-    assert_eq!(backup.target.next_chain("ours").await.unwrap(), 2, "the other points name the cluster too");
-    assert!(matches!(backup.target.next_chain("theirs").await, Err(ObjstoreError::Invalid(_))));
+    assert_eq!(target.next_chain().await.unwrap(), 2);
 }
 
 #[tokio::test]
@@ -168,15 +155,17 @@ async fn retention_and_gc_leave_what_any_base_needs() {
     let count = async |chain| target.list_objects(&Point::chain_prefix(chain)).await.unwrap().len() / 2;
     assert!(target.find_orphans(&BTreeSet::new()).await.unwrap().objects.is_empty());
     target.expire_base(2, 1001, 1001).await.unwrap();
-    target.delete_unused_chains(3).await.unwrap();
+    target.delete_unused_chains(2..3).await.unwrap();
+    assert_eq!(count(1).await, 110, "a chain from before a takeover stays");
+    target.delete_unused_chains(0..3).await.unwrap();
     assert_eq!([count(1).await, count(2).await, count(3).await], [0, 5, 2]);
     let partial: Vec<_> = target.list_uploads("").await.unwrap().into_iter().map(|it| it.key).collect();
     assert_eq!(partial, [Point::key(2, 1007)], "only this one may still have a writer");
     assert!(backup.damaged(VerifyDepth::Deep).await.is_empty());
     target.expire_base(2, 1003, 1003).await.unwrap();
-    target.delete_unused_chains(4).await.unwrap();
+    target.delete_unused_chains(0..4).await.unwrap();
     assert_eq!(target.list_objects("").await.unwrap().len(), 1);
-    assert_eq!(target.next_chain("ours").await.unwrap(), 4, "no id is used twice");
+    assert_eq!(target.next_chain().await.unwrap(), 4, "no id is used twice");
 }
 
 #[tokio::test]
@@ -188,7 +177,7 @@ async fn foreign_files_do_not_keep_an_unused_chain() {
     for number in 0..FILES {
         backup.write(&format!("{prefix}s0-{number}.kvd"), b"");
     }
-    backup.target.delete_unused_chains(2).await.unwrap();
+    backup.target.delete_unused_chains(0..2).await.unwrap();
     assert_eq!(backup.target.list_objects(&prefix).await.unwrap().len(), FILES);
 }
 

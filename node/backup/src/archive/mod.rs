@@ -1,6 +1,7 @@
 //! The archiver, which runs a continuous backup on the controller's leader. One round adds one point:
 //!
-//! 1. Read the chain's last point from the target. While the target is down, no write is paused.
+//! 1. Check the claim on the prefix, and read the chain's last point from it. If that point is not recorded
+//!    yet, only record it. While the target is down, no write is paused.
 //! 2. Take a cut. It comes second, so that it is not older than that point.
 //! 3. Have the nodes upload the rows that changed in between (`increment`, [`writer`]).
 //! 4. Write the point, create-only. This commits it, and fences a deposed leader.
@@ -17,17 +18,19 @@ use std::time::Duration;
 
 use flotilla_cloud_migration::command::{Empty, Kind, RecordPoint};
 use flotilla_cloud_migration::{BackupSchedule, Backups, ChainRecord, Command, CutoverState, Job};
-use flotilla_dump::{Base, ManifestAccess, Point};
+use flotilla_dump::{Base, Claim, ManifestAccess, Point, PointSource};
 use flotilla_env::Environment;
 use flotilla_node_data::replica::reconciler::ActionError;
 use flotilla_objstore::{ObjstoreError, Target, TargetAddress, WriteMode};
 use flotilla_shardctrler::ShardCtrler;
+use flotilla_shardctrler::api::Registry;
 use flotilla_types::Wire;
 use flotilla_types::mutants::{self, Mutant};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use self::increment::Increment;
+use super::claim::{self, ClaimError, Intent};
 use super::cut::{Cut, Cutter};
 use super::dump_file::shard_metadata;
 use super::job_client::JobRpcError;
@@ -45,8 +48,6 @@ const CUTOVER_POINT_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How far the clock may be behind the last point before a new chain starts.
 const CLOCK_SETBACK_MS_MAX: u64 = 60_000;
-/// How long setting a schedule waits for the target.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a round added no point.
 #[derive(Debug, thiserror::Error)]
@@ -57,6 +58,8 @@ enum RoundError {
     Controller(#[from] JobRpcError),
     #[error(transparent)]
     Cluster(#[from] ActionError),
+    #[error(transparent)]
+    Claim(#[from] ClaimError),
     #[error("a shard has dropped changes that were not backed up yet, so a new chain starts")]
     Compacted,
     #[error("the clock of the controller's leader differs from its followers'; correct it")]
@@ -80,8 +83,16 @@ pub async fn run(context: &BackupContext) {
                     sleep_until(context.store.aligned_deadline(IDLE_POLL_INTERVAL)).await;
                 }
             };
-            let archiver =
-                Archiver { context, schedule, cutter: cutter(), target: None, pending: None, cut_at: None };
+            let archiver = Archiver {
+                context,
+                schedule,
+                cutter: cutter(),
+                target: None,
+                claim: None,
+                has_renewed: false,
+                pending: None,
+                cut_at: None,
+            };
             tokio::select! {
                 biased;
                 () = replaced => {}
@@ -92,15 +103,6 @@ pub async fn run(context: &BackupContext) {
         {
             debug!(%error, "cannot stop archiving; will retry");
         }
-    }
-}
-
-/// Returns why `schedule` can never write a chain, if its target says so at once. The archiver checks again.
-pub async fn refuse_target(env: &Environment, cluster: &str, schedule: &BackupSchedule) -> Option<String> {
-    let target = open(env, schedule).ok()?;
-    match timeout(CHECK_TIMEOUT, target.next_chain(cluster)).await {
-        Ok(Err(error @ (ObjstoreError::Invalid(_) | ObjstoreError::Key(_)))) => Some(error.to_string()),
-        _ => None,
     }
 }
 
@@ -151,6 +153,10 @@ struct Archiver<'a> {
     cutter: Cutter,
     /// Kept for its connections. After a failure it is opened again, with the current credentials.
     target: Option<Target>,
+    /// The newest claim on the prefix when it was last checked.
+    claim: Option<Claim>,
+    /// Whether this archiver has written a claim, which it does before its first point.
+    has_renewed: bool,
     pending: Option<PendingPoint>,
     /// When the last cut began.
     cut_at: Option<Instant>,
@@ -190,8 +196,20 @@ impl Archiver<'_> {
     /// Adds one point. `state` was read before the round, and therefore before any cut that it takes.
     async fn round(&mut self, state: &ShardCtrler, chain: &ChainRecord) -> Result<(), RoundError> {
         let target = self.target.take().map_or_else(|| open(&self.context.env, self.schedule), Ok)?;
-        // If the prefix was emptied, another cluster may have a chain with the same id there.
+        self.check_claim(&target).await?;
+        // If the prefix was emptied, a cluster of release 0.2.0 may have a chain with the same id there.
         let last = last_point(&target, chain).await?.filter(|last| last.cluster == state.registry().cluster);
+        // The target is thus never more than one point ahead of the record, unless another cluster writes to
+        // it.
+        if let Some(last) = last.as_ref().filter(|last| last.number > chain.number) {
+            let base = self.pending.take().filter(|it| it.increment.point == *last).and_then(|it| it.base);
+            if let Some(base) = &base {
+                target.put_base(base).await?;
+            }
+            self.record(chain, record_of(last, base)).await?;
+            self.target = Some(target);
+            return Ok(());
+        }
         let next = last.as_ref().map(|last| (last.chain, last.number + 1));
         let is_next = |it: &PendingPoint| Some((it.increment.point.chain, it.increment.point.number)) == next;
         let mut pending = match self.pending.take().filter(is_next) {
@@ -203,15 +221,7 @@ impl Archiver<'_> {
             return Err(error);
         }
         let point = pending.increment.point;
-        let record = RecordPoint {
-            chain: point.chain,
-            number: point.number,
-            time_ms: point.time_ms,
-            cutover: point.cutover,
-            base: pending.base.map_or(0, |base| base.job),
-            ..RecordPoint::default()
-        };
-        self.record(chain, record).await?;
+        self.record(chain, record_of(&point, pending.base)).await?;
         if point.number == 0 {
             info!(chain = point.chain, "continuous backup started a chain");
         }
@@ -222,6 +232,17 @@ impl Archiver<'_> {
         Ok(())
     }
 
+    async fn check_claim(&mut self, target: &Target) -> Result<(), RoundError> {
+        if let Some(claim) = &self.claim
+            && target.is_newest_claim(claim).await?
+        {
+            return Ok(());
+        }
+        self.claim = None;
+        self.claim = Box::pin(claim::claim(self.context, target, self.schedule, Intent::Check)).await?;
+        Ok(())
+    }
+
     /// Takes the cut of the point after `last`, or of the first point of a new chain.
     async fn begin_point(
         &mut self,
@@ -229,10 +250,8 @@ impl Archiver<'_> {
         state: &ShardCtrler,
         last: Option<Point>,
     ) -> Result<PendingPoint, RoundError> {
-        let cluster = state.registry().cluster.clone();
         if last.is_none() {
             // The cut makes the groups keep their changes, so first make sure that these can be uploaded.
-            target.next_chain(&cluster).await?;
             target.probe_write().await?;
             // A leader whose mount is missing must not replace the chain with one on its own disk.
             if matches!(target.address(), TargetAddress::Directory { .. }) {
@@ -245,8 +264,22 @@ impl Archiver<'_> {
         self.cut_at = Some(Instant::now());
         let cut = self.cutter.take_cut(self.schedule.backlog_bytes_max()).await?;
         let now_ms = self.now_ms().await?;
+        if let Some(last) = last.as_ref().filter(|last| lacks_writes(last, &cut)) {
+            self.claim = None;
+            return Err(Box::pin(claim::renounce(self.context, self.schedule.url(), last.chain))
+                .await
+                .into());
+        }
+        // A new chain replaces the backup for every restore, so it does not rely on an earlier check.
+        if !self.has_renewed || last.is_none() {
+            self.claim = Box::pin(claim::claim(self.context, target, self.schedule, Intent::Renew)).await?;
+            self.has_renewed = true;
+        }
+        let recovery = claim::lossy_recovery(state.registry());
         let mut point = Point {
-            cluster,
+            cluster: state.registry().cluster.clone(),
+            history: self.claim.as_ref().map_or(0, |claim| claim.history(recovery)),
+            source: Some(source_of(state.registry())),
             // Rounded up, so that a restore to some time never includes a later write.
             time_ms: now_ms + 1,
             interval_ms: self.schedule.point_interval_ms,
@@ -256,7 +289,7 @@ impl Archiver<'_> {
         };
         if let Some(last) = last {
             let Some(reason) = why_broken(&last, &cut, now_ms) else {
-                return Ok(continue_chain(state, &last, &cut, point));
+                return Ok(continue_chain(self.context, state, &last, &cut, point));
             };
             // A leader that wrote the next point has released its changes, which looks like a gap.
             if target.get_point(last.chain, last.number + 1).await?.is_some() {
@@ -264,10 +297,10 @@ impl Archiver<'_> {
             }
             warn!(chain = last.chain, "the chain of the continuous backup has ended: {reason}");
         }
-        point.chain = target.next_chain(&point.cluster).await?;
+        point.chain = target.next_chain().await?;
         let newest = state.backups().newest_chain;
         if point.chain <= newest {
-            // Another cluster that starts a chain here now would claim the target's next id, so take it too.
+            // A cluster of release 0.2.0 that starts a chain here now would use the target's next id.
             target.put_point(&point).await?;
             point.chain = newest.saturating_add(1);
         }
@@ -330,6 +363,30 @@ async fn last_point(target: &Target, chain: &ChainRecord) -> Result<Option<Point
     }
 }
 
+fn record_of(point: &Point, base: Option<Base>) -> RecordPoint {
+    RecordPoint {
+        chain: point.chain,
+        number: point.number,
+        time_ms: point.time_ms,
+        cutover: point.cutover,
+        base: base.map_or(0, |base| base.job),
+        ..RecordPoint::default()
+    }
+}
+
+fn source_of(registry: &Registry) -> PointSource {
+    let replicas = registry.group(0).into_iter().flat_map(|controller| &controller.replicas);
+    let addresses = replicas.filter_map(|replica| Some(registry.node(replica.node)?.address.clone()));
+    PointSource { bootstrap: registry.bootstrap, addresses: addresses.collect() }
+}
+
+/// Returns whether `last` has writes that the later `cut` lacks, so that the groups run on old disks.
+fn lacks_writes(last: &Point, cut: &Cut) -> bool {
+    let mut shards = last.shards.iter().zip(&cut.shards);
+    shards.any(|(last, now)| now.info.counter < last.counter)
+        && !mutants::is_injected(Mutant::WriterKnownById)
+}
+
 /// Returns why `cut` cannot follow `last` in one chain, if it cannot.
 fn why_broken(last: &Point, cut: &Cut, now_ms: u64) -> Option<&'static str> {
     let mut shards = last.shards.iter().zip(&cut.shards);
@@ -342,13 +399,21 @@ fn why_broken(last: &Point, cut: &Cut, now_ms: u64) -> Option<&'static str> {
 }
 
 /// Makes `point` the successor of `last`. `state` is from before `cut`.
-fn continue_chain(state: &ShardCtrler, last: &Point, cut: &Cut, mut point: Point) -> PendingPoint {
-    let rules = state.access();
+fn continue_chain(
+    context: &BackupContext,
+    state: &ShardCtrler,
+    last: &Point,
+    cut: &Cut,
+    mut point: Point,
+) -> PendingPoint {
+    let rules =
+        state.access().for_backup(context.options.enforce_access, state.latest_config().cluster_version);
     point.chain = last.chain;
     point.number = last.number + 1;
+    point.history = last.history;
     point.previous_ms = last.time_ms;
     point.time_ms = point.time_ms.max(last.time_ms + 1);
-    point.access = (rules.revision > 0).then(|| ManifestAccess::new(&rules.to_bytes()));
+    point.access = rules.map(|rules| ManifestAccess::new(&rules.to_bytes()));
     let base = state.backups().next_base().map(|dump| Base {
         chain: point.chain,
         job: dump.job,

@@ -15,13 +15,15 @@ use flotilla_objstore::{ChainReport, ObjstoreError, RequestOptions, Target};
 use flotilla_proto::ctrl_v1::AccessRules;
 use flotilla_proto::duration::format_time_millis;
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
+use flotilla_types::cluster_version::THIRD;
+use flotilla_types::mutants::{self, Mutant};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use super::importer::Importer;
 use super::progress::ProgressReporter;
 use super::steps::{self, latest, propose};
-use super::{RestoreError, location, users};
+use super::{RestoreError, location, source, users};
 use crate::BackupContext;
 use crate::target::{FAIL_FAST, RequestedLocation, open_location};
 
@@ -33,8 +35,6 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How far a requested time may be ahead of this node's clock.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
-/// For how long after two missed points the source still counts as running. It covers a failover there.
-const SOURCE_SILENCE_MS: u64 = 20_000;
 const FORCE_ADVICE: &str = "if the backup is lost, `flotilla restore --promote --force` opens the standby at the \
                             point that it holds";
 
@@ -69,13 +69,42 @@ pub(super) async fn check_base(
     base: &Base,
 ) -> Result<(StandbyBase, String), RestoreError> {
     let points = open(context, url, credentials, RequestOptions::default())?;
-    Box::pin(points.check_first_point(base)).await?;
+    let history = Box::pin(points.check_first_point(base)).await?.history;
+    let history = if context.topology.current().config.cluster_version >= THIRD { history } else { 0 };
     let url = base.url(url);
     let target = open(context, &url, credentials, RequestOptions::default())?;
     let manifest = target.get_base_manifest(&url).await?;
     Box::pin(target.check_lengths(&manifest)).await?;
     let Base { chain, after, first, .. } = *base;
-    Ok((StandbyBase { url, chain, after, first, bytes: manifest.bytes }, manifest.cluster))
+    Ok((StandbyBase { url, chain, after, first, bytes: manifest.bytes, history }, manifest.cluster))
+}
+
+/// Fails if `point`, of the continuous backup `target`, may lack writes that `standby` holds.
+pub(super) async fn check_history(
+    target: &Target,
+    standby: &Standby,
+    point: &Point,
+) -> Result<(), RestoreError> {
+    if standby.point == 0 || mutants::is_injected(Mutant::WriterKnownById) {
+        return Ok(());
+    }
+    let held = match target.get_point(standby.base.chain, standby.point).await {
+        Err(error) if error.is_damage() || matches!(error, ObjstoreError::Key(_)) => None,
+        held => held?.filter(|held| held.time_ms == standby.point_ms),
+    };
+    // Before cluster version 3 the standby does not record its history.
+    let history = held.as_ref().map_or(standby.base.history, |held| held.history);
+    // A cluster of release 0.2.0 writes no history, but counters never decrease within one.
+    let mut shards = held.iter().flat_map(|held| held.shards.iter().zip(&point.shards));
+    if point.history == history && shards.all(|(held, new)| held.counter <= new.counter) {
+        return Ok(());
+    }
+    Err(RestoreError::Refused(format!(
+        "the backup now continues another history, because its prefix was taken over or its source was \
+         recovered or reinstalled. This standby keeps the state of {}: serve it with `flotilla restore --promote \
+         --force`, or discard it with `flotilla restore --abandon --force` and follow again",
+        format_time_millis(standby.point_ms)
+    )))
 }
 
 /// Opens or resumes the restore, and waits until it is published or, as a standby, has caught up.
@@ -124,6 +153,7 @@ async fn restore_without(
         }
     };
     let rules = users::rules_of(point.access.as_ref())?;
+    Box::pin(users::check(context, request, rules.as_ref())).await?;
     let stop_point = if follow { 0 } else { point.number };
     let wanted = Standby { credentials, follows: follow, at_ms, base, stop_point, ..Standby::default() };
     let id = context.env.random.next_u64().max(1);
@@ -213,12 +243,18 @@ pub(super) async fn promote(
     }
     let mut promotion = Promotion { chain: request.chain, min_point: request.min_point, access_digest };
     let is_cutover = request.min_point != 0;
+    if !is_cutover && standby.stop_point == 0 {
+        users::check_promotion(context, request, standby)?;
+    }
     let mut rules = None;
     if !is_cutover && !request.force && standby.stop_point == 0 {
         let catch_up = async {
             let target = open(context, &record.url, &standby.credentials, FAIL_FAST)?;
             let newest =
                 target.newest_point(standby.base.chain, standby.point.max(standby.base.first)).await?;
+            if let Err(RestoreError::Refused(reason)) = check_history(&target, standby, &newest).await {
+                return Ok((None, Some(reason)));
+            }
             wait(context, record.id, Some(&newest), reporter).await?;
             // That may have taken hours, in which the source may have come back.
             let newest = target.newest_point(newest.chain, newest.number).await?;
@@ -226,17 +262,20 @@ pub(super) async fn promote(
             promotion.chain = newest.chain;
             promotion.min_point = newest.number;
             // A chain that has no base yet cannot be restored, but shows that the source runs.
-            let chain = newest.chain.max(target.next_chain(&newest.cluster).await? - 1);
+            let chain = newest.chain.max(target.next_chain().await? - 1);
             let from = if chain == newest.chain { newest.number } else { 0 };
             let written = target.last_point(chain, from).await?;
-            let verdict = check_source_is_lost(&written, context.env.clock.now_ms());
+            let verdict = source::why_running(context, &target, &written).await?;
             users::rules_of(newest.access.as_ref()).map(|rules| (rules, verdict))
         };
         let (newest_rules, verdict) =
             Box::pin(catch_up).await.map_err(|error| with_advice(error.to_failure(), FORCE_ADVICE))?;
         // The standby has caught up by now, so a repetition with `force` loses no point.
-        verdict.map_err(RestoreError::Refused)?;
+        if let Some(reason) = verdict {
+            return Err(RestoreError::Refused(reason));
+        }
         rules = newest_rules;
+        Box::pin(users::check(context, request, rules.as_ref())).await?;
     }
     let action =
         StandbyAction { restore: record.id, revision: 0, step: Some(StandbyStep::Promote(promotion)) };
@@ -267,27 +306,6 @@ pub(super) async fn check_not_following(context: &BackupContext) -> Result<(), R
         return Err(RestoreError::Refused(message.to_owned()));
     }
     Ok(())
-}
-
-/// Fails if `last`, the last point that the source has written, suggests that another cluster is writable.
-fn check_source_is_lost(last: &Point, now_ms: u64) -> Result<(), String> {
-    if last.cutover != 0 {
-        return Err(
-            "a cutover has fenced the source, so another cluster may be serving its clients; if none \
-                    is, finish `flotilla migration cutover`, or keep the source down and add --force"
-                .to_owned(),
-        );
-    }
-    let silence_ms = last.interval_ms.saturating_mul(2).saturating_add(SOURCE_SILENCE_MS);
-    match last.time_ms.saturating_add(silence_ms).saturating_sub(now_ms) {
-        0 => Ok(()),
-        left_ms => Err(format!(
-            "the source may still be running: it wrote a point at {}. If it runs, use `flotilla migration \
-             cutover`, or both clusters would accept writes. If it is lost, repeat this in {} s, or add --force",
-            format_time_millis(last.time_ms),
-            left_ms.div_ceil(1000)
-        )),
-    }
 }
 
 /// Waits until the restore is published and served. `rules` are those of the backup, if they were read.
@@ -370,19 +388,4 @@ async fn find_point(target: &Target, at_ms: u64) -> Result<(Base, Point), Objsto
         format_time_millis(at_ms),
         format_time_millis(earliest_ms)
     )))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn source_counts_as_lost_once_its_points_are_overdue_unless_it_was_fenced() {
-        let point = Point { time_ms: 100_000, interval_ms: 5000, ..Point::default() };
-        assert!(check_source_is_lost(&point, 90_000).unwrap_err().contains("in 40 s"));
-        assert!(check_source_is_lost(&point, 129_999).unwrap_err().contains("in 1 s"));
-        assert_eq!(check_source_is_lost(&point, 130_000), Ok(()));
-        let fenced = Point { cutover: 1, ..point };
-        assert!(check_source_is_lost(&fenced, u64::MAX).unwrap_err().contains("has fenced"));
-    }
 }

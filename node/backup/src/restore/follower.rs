@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
-use super::continuous::{check_base, open};
+use super::continuous::{check_base, check_history, open};
 use super::dump::Dump;
 use super::importer::Importer;
 use super::progress::ProgressReporter;
@@ -290,7 +290,8 @@ impl Follower<'_> {
         let access = if is_unchanged {
             None
         } else {
-            Some(users::rules_of(last.access.as_ref())?.unwrap_or_default())
+            let rules = users::rules_of(last.access.as_ref())?.unwrap_or_default();
+            Some(users::for_version(rules, self.config.cluster_version)?)
         };
         self.propose(StandbyStep::Commit(StagedPoint { point: last.number, time_ms: last.time_ms, access }))
             .await?;
@@ -319,7 +320,10 @@ impl Follower<'_> {
     }
 
     async fn reload(&self, base: &Base) -> Result<(), RestoreError> {
-        // The data is discarded only for a base that is complete.
+        // The data is discarded only for a base that is complete, and that has all of it.
+        let target = self.open(RequestOptions::default())?;
+        let first = Box::pin(target.check_first_point(base)).await?;
+        Box::pin(check_history(&target, &self.standby, &first)).await?;
         let (base, cluster) =
             check_base(self.context, &self.record.url, &self.standby.credentials, base).await?;
         self.check_source(&cluster)?;

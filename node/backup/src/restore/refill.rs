@@ -18,6 +18,7 @@ use crate::target;
 /// Fails if the backup is incomplete or cannot be read.
 pub async fn check_backup(context: &BackupContext, source: &RefillSource) -> Result<Manifest, RestoreError> {
     let Dump { target, manifest, .. } = open(context, source, target::FAIL_FAST).await?;
+    super::users::check_refill(context, &manifest)?;
     target.check_lengths(&manifest).await?;
     Ok(manifest)
 }

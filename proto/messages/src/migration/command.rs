@@ -5,5 +5,6 @@ pub use super::generated::command::Kind;
 pub use super::generated::{
     AddEvent, Assign, BackupDeleted, Command, CompensationDone, Create, Empty, FileDone, FileDumped,
     FilePlan, FilesPlanned, Forget, GroupFailed, GroupFrozen, GroupRef, NodeRef, PartsDone, RecordPoint,
-    RestoreAction, RestoreStep, RunSchedule, SetExternalId, SetProgress, SetSchedule, UploadCreated,
+    RestoreAction, RestoreStep, RunSchedule, ScheduleRefused, SetExternalId, SetProgress, SetSchedule,
+    UploadCreated,
 };

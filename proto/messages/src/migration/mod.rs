@@ -25,6 +25,7 @@ pub mod options;
 pub mod refusal;
 pub mod restore;
 pub mod schedule;
+mod schedule_change;
 pub mod state;
 pub mod view;
 

@@ -5,7 +5,7 @@
 
 use flotilla_types::mutants::{self, Mutant};
 
-pub use super::generated::{BackupRecord, BackupSchedule, Backups, ChainRecord};
+pub use super::generated::{BackupRecord, BackupSchedule, Backups, ChainRecord, ClaimRecord};
 use super::limits;
 use super::refusal::{Refusal, ensure};
 
@@ -109,6 +109,19 @@ impl ChainRecord {
 }
 
 impl Backups {
+    /// The failure code of a schedule whose prefix has another writer.
+    pub const FOREIGN_TARGET_CODE: &str = "target_foreign";
+
+    /// Returns whether there is a schedule, and its URL is `url`.
+    pub fn is_scheduled_to(&self, url: &str) -> bool {
+        self.schedule.as_ref().is_some_and(|schedule| schedule.url() == url)
+    }
+
+    /// Returns this cluster's latest claim on the prefix `url`.
+    pub fn claim(&self, url: &str) -> Option<&ClaimRecord> {
+        self.claims.iter().find(|claim| claim.url == url)
+    }
+
     /// Makes the continuous backup, if there is one, start a new chain.
     pub fn end_chain(&mut self) {
         self.chain = self.chain.as_ref().map(ChainRecord::ended);

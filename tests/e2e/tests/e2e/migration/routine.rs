@@ -73,6 +73,7 @@ async fn schedule_survives_restart_and_deletes_only_its_own_old_backups() {
     );
     std::fs::write(path.join("notes.txt"), "precious").expect("the file can be written");
     let mut foreign = names_in(&path);
+    foreign.insert("writers".to_owned());
 
     let set =
         async |every| cluster.flotilla(&["backup", "schedule", &base, "--every", every, "--keep=2"]).await;
@@ -134,14 +135,14 @@ async fn continuous_backup_outlasts_an_outage_and_restarts_after_its_objects_are
     cluster.flotilla(&["backup", "verify", &base, "--deep"]).await.expect(0, &["backup is valid"]);
 
     let (other, _other_dir) = start(Cluster::single_node(), &[1]).await;
-    other.flotilla(&set).await.expect(2, &["continuous backup of cluster", "choose another prefix"]);
+    other.flotilla(&set).await.expect(2, &["holds the backups of cluster", "choose another prefix"]);
 
     cluster.kill9(&[1]);
     std::fs::remove_dir_all(&objects).expect("the directory can be removed");
     cluster.restart(&[1]);
     wait_for_chain(2).await;
 
-    cluster.flotilla(&set[..4]).await.expect(0, &[]);
+    cluster.flotilla(&["backup", "schedule", "--no-continuous"]).await.expect(0, &[]);
     cluster.kill9(&[1]);
     std::fs::remove_dir_all(&objects).expect("the directory can be removed");
     cluster.restart(&[1]);
