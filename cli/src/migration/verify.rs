@@ -1,7 +1,7 @@
 //! `flotilla backup verify`: checks that a dump is complete and intact. It needs no cluster.
 
 use anyhow::Result;
-use flotilla_dump::{Base, MANIFEST_NAME};
+use flotilla_dump::{Base, MANIFEST_NAME, Manifest};
 use flotilla_objstore::{ObjstoreError, TargetAddress, VerifyDepth, VerifyReport};
 use serde_json::{Value, json};
 
@@ -16,17 +16,67 @@ pub struct VerifyArgs {
     /// Where the backup to verify is stored.
     #[command(flatten)]
     target: TargetArgs,
-    /// Download every file and verify its blocks, digests, row counts and checksum. By default, only sizes
-    /// and ETags are compared; files in a directory have no ETags
+    /// Only check that every file exists with the right size and ETag. This misses corruption
     #[arg(long)]
-    deep: bool,
+    quick: bool,
+    /// Download every file and verify its blocks, digests, row counts and checksum, as is the default
+    #[arg(long = "deep", conflicts_with = "quick")]
+    _deep: bool,
+}
+
+/// What a verification has established. Only one that has read every byte calls a backup valid.
+pub struct Verdict<'d> {
+    depth: VerifyDepth,
+    /// The key and the error of each damaged object.
+    damaged: &'d [(String, ObjstoreError)],
+}
+
+impl<'d> Verdict<'d> {
+    /// Judges a verification of `depth` that has found the objects in `damaged`.
+    pub fn new(depth: VerifyDepth, damaged: &'d [(String, ObjstoreError)]) -> Self {
+        Self { depth, damaged }
+    }
+
+    /// Adds the verdict to the JSON object `report`. The field `valid` is absent if that is unknown.
+    pub fn add_to(&self, mut report: Value) -> Value {
+        let is_deep = self.depth == VerifyDepth::Deep;
+        if is_deep || !self.damaged.is_empty() {
+            report["valid"] = self.damaged.is_empty().into();
+        }
+        report["deep"] = is_deep.into();
+        let describe = |(key, error): &(String, ObjstoreError)| {
+            let message = error.to_string();
+            json!({ "file": key, "code": error.code(), "message": message })
+        };
+        report["damaged"] = self.damaged.iter().map(describe).collect();
+        report
+    }
+
+    /// Returns the last line of the report. `extent` says what a deep verification has read.
+    pub fn describe(&self, extent: &str) -> String {
+        match (self.damaged.len(), self.depth) {
+            (0, VerifyDepth::Deep) => format!("backup is valid: {extent}"),
+            (0, VerifyDepth::Shallow) => {
+                "no file is missing or has the wrong size, but the contents were NOT checked; omit --quick \
+                 to read every byte"
+                    .to_owned()
+            }
+            (1, _) => "backup is INVALID: 1 file is damaged".to_owned(),
+            (count, _) => format!("backup is INVALID: {count} files are damaged"),
+        }
+    }
+
+    /// Fails with exit code 1 and no message if the backup is damaged.
+    pub fn into_result(self) -> Result<()> {
+        if self.damaged.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }
+    }
 }
 
 /// Runs `flotilla backup verify`.
 pub async fn run(global: &GlobalArgs, args: VerifyArgs) -> Result<()> {
     let target = target::open(&args.target)?;
     let progress = Progress::bytes(None);
-    let depth = if args.deep { VerifyDepth::Deep } else { VerifyDepth::Shallow };
+    let depth = if args.quick { VerifyDepth::Shallow } else { VerifyDepth::Deep };
     let verified = target.verify(depth, |bytes| progress.advance(bytes)).await;
     if matches!(verified, Err(ObjstoreError::NotFound { .. }))
         && !matches!(target.address(), TargetAddress::MigrationStore { .. })
@@ -36,12 +86,14 @@ pub async fn run(global: &GlobalArgs, args: VerifyArgs) -> Result<()> {
     }
     let verified = verified.map_err(|error| explain_error(&args.target.url, error))?;
     drop(progress);
+    let verdict = Verdict::new(depth, &verified.damaged);
     if global.json {
-        output::json(&as_json(&verified))?
+        output::json(&verdict.add_to(as_json(&verified.manifest)))?;
     } else {
-        output::raw(&[as_text(&verified, target.address()).as_bytes()])?
+        output::raw(&[as_text(&verified).as_bytes()])?;
+        output::line(verdict.describe("every byte was read"))?;
     }
-    if verified.damaged.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }
+    verdict.into_result()
 }
 
 fn explain_error(url: &str, error: ObjstoreError) -> anyhow::Error {
@@ -54,19 +106,8 @@ fn explain_error(url: &str, error: ObjstoreError) -> anyhow::Error {
     }
 }
 
-/// Formats the key and the error of each damaged object.
-pub fn damage_json(damaged: &[(String, ObjstoreError)]) -> Value {
-    damaged
-        .iter()
-        .map(|(key, error)| json!({ "file": key, "code": error.code(), "message": error.to_string() }))
-        .collect()
-}
-
-fn as_json(verified: &VerifyReport) -> Value {
-    let VerifyReport { manifest, damaged, sums } = verified;
+fn as_json(manifest: &Manifest) -> Value {
     json!({
-        "valid": damaged.is_empty(),
-        "deep": sums.is_some(),
         "cluster": manifest.cluster,
         "migration": manifest.migration,
         "attempt": manifest.attempt,
@@ -77,12 +118,11 @@ fn as_json(verified: &VerifyReport) -> Value {
         "bytes": manifest.bytes,
         "raw_bytes": manifest.raw_bytes,
         "sums": manifest.sums,
-        "damaged": damage_json(damaged),
     })
 }
 
-fn as_text(verified: &VerifyReport, address: &TargetAddress) -> String {
-    let VerifyReport { manifest, damaged, sums } = verified;
+fn as_text(verified: &VerifyReport) -> String {
+    let VerifyReport { manifest, damaged, .. } = verified;
     let mut text = format!(
         "backup of cluster {}, migration {} (attempt {}), config {}, {} shards\n",
         manifest.cluster, manifest.migration, manifest.attempt, manifest.config, manifest.shards
@@ -96,23 +136,8 @@ fn as_text(verified: &VerifyReport, address: &TargetAddress) -> String {
         manifest.sums.sessions.rows,
         manifest.sums.data.checksum,
     );
-    let method = if sums.is_some() {
-        "every byte was read"
-    } else if !matches!(address, TargetAddress::Directory { .. }) {
-        "sizes and ETags were compared; --deep reads every byte"
-    } else {
-        "only sizes were compared; --deep reads every byte"
-    };
     for (_, error) in damaged {
         text += &format!("  damaged: {error}\n");
     }
-    match damaged.len() {
-        0 => text + &format!("backup is valid: {method}\n"),
-        count => {
-            text + &format!(
-                "backup is INVALID: {count} of {} files are damaged; {method}\n",
-                manifest.files.len()
-            )
-        }
-    }
+    text
 }

@@ -15,7 +15,8 @@ const READ_CONCURRENCY: usize = 4;
 /// What [`Target::verify`] compares with the manifest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum VerifyDepth {
-    /// Each object's size and ETag. If the ETag has changed, the object's digest decides.
+    /// Each object's size and ETag. If the ETag has changed, the object's digest decides. This misses
+    /// corruption that leaves both as they are, so it cannot show that a dump is intact.
     Shallow,
     /// The digest, row counts and row checksums of each file, which it downloads.
     Deep,
@@ -35,7 +36,8 @@ enum Etags {
 pub struct VerifyReport {
     /// The manifest that the files were checked against.
     pub manifest: Manifest,
-    /// The key and error of each missing or corrupt file. Empty if the dump is intact.
+    /// The key and error of each missing or corrupt file that was found. The dump is known to be intact only
+    /// if this is empty after a [deep](VerifyDepth::Deep) verification.
     pub damaged: Vec<(String, ObjstoreError)>,
     /// The row counts and checksums of all intact files. `None` unless the verification was deep.
     pub sums: Option<Sums>,
