@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use flotilla_cloud_migration::command::Kind as JobKind;
-use flotilla_cloud_migration::restore::StandbyStep;
+use flotilla_cloud_migration::restore::{StagedPoint, StandbyStep};
 use flotilla_cloud_migration::{CutoverState, RestoreRecord};
 use flotilla_types::ShardConfig;
-use flotilla_types::cluster_version::{FIRST, SECOND};
+use flotilla_types::cluster_version::{FIRST, SECOND, THIRD};
 
 use crate::api::access::Change;
 use crate::api::command::Kind;
@@ -23,7 +23,7 @@ use crate::state_machine::ShardCtrler;
 use crate::write_batch::CtrlerWriteBatch;
 
 /// Creates a config with the cluster version `version`, unless the cluster already has it.
-pub(crate) fn finalize(batch: &mut CtrlerWriteBatch<'_, '_, '_>, version: u32) -> CommandResult {
+pub(crate) fn finalize(batch: &mut CtrlerWriteBatch<'_, '_, '_>, version: u32, now_ms: u64) -> CommandResult {
     let current = batch.latest_config.cluster_version;
     if version == current {
         return Ok(CommandOutput::default());
@@ -35,6 +35,9 @@ pub(crate) fn finalize(batch: &mut CtrlerWriteBatch<'_, '_, '_>, version: u32) -
     check_idle(batch)?;
     let shards = batch.latest_config.shards.clone();
     batch.put_config(ShardConfig { cluster_version: version, ..batch.next_config(shards) });
+    if version == THIRD {
+        super::access::begin_recording_deletions(batch, now_ms);
+    }
     gc::run(batch);
     Ok(CommandOutput::default())
 }
@@ -121,6 +124,7 @@ fn migration_version(kind: &JobKind) -> u32 {
         JobKind::ChangeCutover(request) if !request.endpoints.is_empty() => SECOND,
         // A cutover whose commit would be refused must not fence the cluster first.
         JobKind::ChangeCutover(request) if request.state() == CutoverState::Preparing => SECOND,
+        JobKind::RecordClaim(_) | JobKind::ScheduleRefused(_) => THIRD,
         JobKind::Create(_)
         | JobKind::Cancel(_)
         | JobKind::Retry(_)
@@ -156,6 +160,7 @@ fn migration_version(kind: &JobKind) -> u32 {
 
 fn standby_version(step: &StandbyStep) -> u32 {
     match step {
+        StandbyStep::Commit(StagedPoint { access: Some(rules), .. }) if rules.needs_third_version() => THIRD,
         StandbyStep::Progress(_)
         | StandbyStep::Failing(_)
         | StandbyStep::Abandon(_)
@@ -175,6 +180,7 @@ fn recovery_version(step: &Step) -> u32 {
 
 fn access_version(change: &Change) -> u32 {
     match change {
+        Change::ImportRules(rules) if rules.needs_third_version() => THIRD,
         Change::AddUser(_)
         | Change::DeleteUser(_)
         | Change::EnableUser(_)

@@ -13,6 +13,7 @@ use flotilla_cloud_migration::{
     RefusalKind, RestoreOutcome, RestoreRecord, UploadedPart,
 };
 use flotilla_types::EngineError;
+use flotilla_types::cluster_version::THIRD;
 
 use crate::api::access::UserState;
 use crate::api::{AccessRules, Code};
@@ -34,12 +35,38 @@ pub(crate) fn apply(
     {
         return Ok(Err(Refusal { code: Code::Refused, ..refusal }));
     }
-    match &request.kind {
+    let was_restoring = batch.latest_restore.as_ref().is_some_and(|restore| restore.is_open());
+    let result = match &request.kind {
         Some(Kind::Standby(StandbyAction { step: Some(step), .. })) => {
             apply_with_users(batch, request, step, now_ms)
         }
         _ => apply_to_store(batch, request, now_ms),
+    }?;
+    if was_restoring {
+        note_missing_schedule(batch);
     }
+    Ok(result)
+}
+
+/// Records that the restore which was open is now published, and that its data has lost its backup schedule.
+/// The cluster is unhealthy until the schedule is set or removed.
+fn note_missing_schedule(batch: &mut CtrlerWriteBatch<'_, '_, '_>) {
+    let Some(restore) = batch.latest_restore.as_deref() else { return };
+    if batch.latest_config.cluster_version >= THIRD
+        && restore.outcome() == RestoreOutcome::Published
+        && batch.backups.schedule.is_none()
+        && (restore.standby.is_some() || is_scheduled_backup(&restore.url))
+    {
+        let backups = Backups { unscheduled_since_ms: restore.ended_ms, ..(*batch.backups).clone() };
+        batch.put_backups(backups);
+    }
+}
+
+/// Returns whether `url` ends in a name that a schedule gives its backups, as in `20270131T030000Z-m7-a1`.
+/// Nothing else in a backup says so.
+fn is_scheduled_backup(url: &str) -> bool {
+    let name = url.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+    name.replace(|c: char| c.is_ascii_digit(), "0").starts_with("00000000T000000Z-m0")
 }
 
 /// Applies a standby's step, and keeps or adds the users of its point in the same command. Users that do not
@@ -58,7 +85,7 @@ fn apply_with_users(
     let standby = batch.latest_restore.as_deref().and_then(RestoreRecord::open_standby);
     let state =
         if standby.is_some_and(|it| it.enable_users) { UserState::Enabled } else { UserState::Restored };
-    let merged = match super::access::merged(&batch.access, &backup, state) {
+    let merged = match super::access::merged(batch, &backup, state, now_ms) {
         Ok(merged) => merged,
         Err(refusal) => return Ok(Err(refusal)),
     };

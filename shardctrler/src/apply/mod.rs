@@ -133,7 +133,7 @@ fn dispatch(
         Kind::Drain(request) => replicas::drain(batch, request),
         Kind::MoveMany(request) => moves::move_many(batch, request),
         Kind::Configure(request) => settings::configure(batch, request),
-        Kind::Finalize(request) => cluster_version::finalize(batch, request.cluster_version),
+        Kind::Finalize(request) => cluster_version::finalize(batch, request.cluster_version, command.now_ms),
         Kind::Access(request) => access::change(batch, request, command.now_ms),
         Kind::CancelMove(request) => moves::cancel(batch, request)?,
         Kind::Recover(request) => recovery::apply(batch, request, command.now_ms)?,

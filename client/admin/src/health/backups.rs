@@ -1,9 +1,9 @@
-//! Finds freezes, an open restore and a backup schedule that does not work.
+//! Finds freezes, an open restore and a backup schedule that is missing or does not work.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_proto::format;
-use flotilla_proto::migration_v1::{Cutover, GetBackupsResponse, Job, Standby};
+use flotilla_proto::migration_v1::{Backups, Cutover, GetBackupsResponse, Job, Standby};
 use serde::Serialize;
 
 use crate::health::groups::Groups;
@@ -124,20 +124,38 @@ fn freeze_problem(view: &ClusterView, freeze: &ActiveFreeze) -> Problem {
     problem.in_groups(gids).aged(view.now_ms, age_ms)
 }
 
-/// Returns one problem each if the backup schedule is failing or overdue, its last point is old, or its
-/// retention is failing. Their start is relative to `now_ms`.
+/// Returns one problem each if the backup schedule is missing, failing or overdue, its last point is old, or
+/// its retention is failing. Their start is relative to `now_ms`.
 pub fn schedule_problems(response: &GetBackupsResponse, now_ms: u64) -> Vec<Problem> {
     let Some(backups) = &response.backups else { return Vec::new() };
     let running = response.job.as_ref().filter(|job| !job.state().is_terminal());
     let problem = |message: String, next_step| Problem::new(ProblemKind::BackupFailing, message, next_step);
     let mut problems = Vec::new();
+    if backups.unscheduled_since_ms != 0 {
+        let url = response.restore.as_ref().map_or("a backup", |restore| &restore.url);
+        let missing = Problem::new(
+            ProblemKind::NoBackup,
+            format!("this cluster was restored from {url}, and has no backup schedule, unlike its source"),
+            "set one with `flotilla backup schedule URL`, or do without with `flotilla backup schedule \
+             --remove`; also review `flotilla ctl settings`, which no backup includes",
+        );
+        problems.push(missing.aged(now_ms, response.now_ms.checked_sub(backups.unscheduled_since_ms)));
+    }
+    let is_refused = backups.last_failure.as_ref().is_some_and(|it| it.code == Backups::FOREIGN_TARGET_CODE);
     if let Some(failure) = &backups.last_failure {
         let attempts = if backups.failures == 1 { "attempt" } else { "attempts" };
         let message = format!(
             "the backup schedule is failing ({} {attempts}): {} ({})",
             backups.failures, failure.message, failure.code
         );
-        let failing = problem(message, "remove the cause; the backup is retried automatically");
+        let next_step = match is_refused {
+            true => {
+                "give the schedule another URL, or run `flotilla backup schedule --take-over` on the one \
+                 cluster that should write there"
+            }
+            false => "remove the cause; the backup is retried automatically",
+        };
+        let failing = problem(message, next_step);
         problems.push(failing.aged(now_ms, response.now_ms.checked_sub(backups.due_ms)));
     } else if let Some(late_ms) = backups.overdue_ms(response.now_ms, running.is_some()) {
         let (cause, next_step) = match running {
@@ -157,6 +175,7 @@ pub fn schedule_problems(response: &GetBackupsResponse, now_ms: u64) -> Vec<Prob
     // A fenced cluster writes no point after the one that has all its data.
     let has_last_point = |it: &Cutover| it.state().needs_fence() && backups.last_point_of(it).is_some();
     if let (Some(chain), Some(age_ms)) = (&backups.chain, backups.stale_point_ms(response.now_ms))
+        && !is_refused
         && !backups.cutover.as_ref().is_some_and(has_last_point)
     {
         let (cause, next_step) = match chain.error.as_str() {

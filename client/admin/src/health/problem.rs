@@ -103,6 +103,8 @@ kinds! {
     TransactionStuck "transaction_stuck" Warning false;
     /// The backup schedule fails or is overdue.
     BackupFailing "backup_failing" Warning false;
+    /// The cluster has replaced one with a backup schedule, and no operator has set or declined its own.
+    NoBackup "no_backup" Warning false;
     /// A node is about to run out of memory.
     MemoryLow "memory_low" Warning false;
     /// A recovery from a lost quorum has not finished.

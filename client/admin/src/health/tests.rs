@@ -483,6 +483,23 @@ fn late_backup_and_open_restore_are_problems() {
 }
 
 #[test]
+fn refused_writer_is_told_once_how_to_get_a_prefix() {
+    let mut backups = Backups { schedule: Some(BackupSchedule::default()), ..Backups::default() };
+    backups.chain.get_or_insert_default().error = "another writer".to_owned();
+    backups.last_failure.get_or_insert_default().code = Backups::FOREIGN_TARGET_CODE.to_owned();
+    let backups = Some(GetBackupsResponse { backups: Some(backups), now_ms: HOUR, ..Default::default() });
+    expect(&ClusterView { backups, ..cluster(1) }, &[(BackupFailing, "--take-over")]);
+}
+
+#[test]
+fn cluster_that_has_lost_its_backup_schedule_is_unhealthy() {
+    let backups = Some(Backups { unscheduled_since_ms: 1000, ..Backups::default() });
+    let backups = Some(GetBackupsResponse { backups, now_ms: 5000, ..Default::default() });
+    let health = expect(&ClusterView { backups, ..cluster(1) }, &[(NoBackup, "backup schedule --remove")]);
+    assert_eq!(health.worst_problem().unwrap().since_ms, Some(NOW - 4000));
+}
+
+#[test]
 fn one_wrong_clock_is_blamed_on_its_node_and_not_on_the_shards() {
     let mut view = cluster(1);
     state(&mut view, 1).shards[0].time_ms = NOW + 10_000;

@@ -1,12 +1,39 @@
 //! Backup and restore with a directory as the target. These tests need no S3 server.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use flotilla_e2e::cluster::{Cluster, binary, eventually};
 use flotilla_e2e::datasets::Rows;
 use flotilla_e2e::rows::{assert_scan, make_rows, put_all};
+
+/// Flips one bit in the largest file under `path`, verifies the backup in each way, and repairs the file.
+async fn assert_flipped_bit_is_never_valid(path: &str) {
+    fn files(dir: &Path) -> Vec<PathBuf> {
+        let paths = fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
+        paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+    }
+    let data =
+        files(Path::new(path)).into_iter().filter(|file| file.extension().is_none_or(|it| it != "json"));
+    let file = data.max_by_key(|file| file.metadata().map_or(0, |it| it.len())).expect("a file of rows");
+    let original = fs::read(&file).expect("readable");
+    let mut flipped = original.clone();
+    flipped[original.len() / 2] ^= 1;
+    fs::write(&file, flipped).expect("written");
+    binary::run(&["backup", "verify", path]).await.expect(1, &["INVALID"]);
+    assert_eq!(
+        binary::run(&["--json", "backup", "verify", path]).await.expect(1, &[]).json()["valid"],
+        false
+    );
+    for format in [&[][..], &["--json"]] {
+        let quick =
+            binary::run(&[format, &["backup", "verify", "--quick", path]].concat()).await.expect(0, &[]);
+        assert!(!quick.stdout.contains("valid"), "{}", quick.stdout);
+    }
+    fs::write(&file, original).expect("written");
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_to_directory_survives_a_restart_and_restores() {
@@ -46,6 +73,7 @@ async fn backup_to_directory_survives_a_restart_and_restores() {
     cluster.restart(&[1, 2, 3]);
     cluster.flotilla(&["migration", "status", "--wait"]).await.expect(0, &[]);
     binary::run(&["backup", "verify", "--deep", &path]).await.expect(0, &["200 keys", "backup is valid"]);
+    assert_flipped_bit_is_never_valid(&path).await;
     cluster.flotilla(&["backup", "gc", &path]).await.expect(0, &["no orphans"]);
     cluster.flotilla(&["backup", "start", &path]).await.expect(1, &["already exists"]);
     assert_eq!(fs::read(kept.path().join("notes.txt")).expect("exists"), b"precious");
@@ -110,6 +138,7 @@ async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup()
     wait_for_point(backups(&source).await["continuous"]["point"].as_u64().expect("a number") + 2).await;
 
     source.finish().await;
+    assert_flipped_bit_is_never_valid(&path).await;
     fs::remove_dir_all(&path).expect("removed");
     standby.kill9(&[1]);
     standby.restart(&[1]);
@@ -119,7 +148,13 @@ async fn standby_follows_a_new_chain_and_is_promoted_without_source_and_backup()
     })
     .await;
     standby.flotilla(&["restore", "--promote"]).await.expect(1, &["--force"]);
-    standby.flotilla(&["restore", "--promote", "--force"]).await.expect(0, &["restored the state of"]);
+    standby
+        .flotilla(&["restore", "--promote", "--force"])
+        .await
+        .expect(0, &["restored the state of", "unhealthy"]);
+    standby.flotilla(&["status"]).await.expect(1, &["has no backup schedule"]);
+    standby.flotilla(&["backup", "schedule", "--remove"]).await.expect(0, &[]);
+    assert!(!standby.flotilla(&["status"]).await.stdout.contains("has no backup schedule"));
     assert_scan(&reader, "", &rows).await;
     assert_eq!(standby.http(1, "GET /readyz?check=serving", "").await.0, 200);
     standby.finish().await;
