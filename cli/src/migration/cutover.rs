@@ -4,22 +4,38 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use flotilla_admin::cutover::{self, Options};
-use flotilla_client::Admin;
+use flotilla_admin::cutover::{self, CutoverError, DifferentSetting, Options, Outcome};
+use flotilla_client::{Admin, ClientError, ErrorKind};
 use flotilla_proto::format;
-use flotilla_proto::migration_v1::{Cutover, CutoverState};
+use flotilla_proto::migration_v1::{Cutover, CutoverState, GetBackupsResponse};
 use serde_json::json;
 
+use super::client::MigrationClient;
+use super::first_backup::{self, FirstBackup};
 use crate::credentials::CredentialFlags;
 use crate::endpoints::{self, Endpoints};
+use crate::units::Unit;
 use crate::{GlobalArgs, connect, duration, exit, output};
 
 /// The time between the first two lines of progress in a state. It doubles with each further line.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(30);
+/// How long the command waits for the new cluster's first backup. That is enough to see it fail.
+const FIRST_BACKUP_WAIT: Duration = Duration::from_secs(10);
+
+const CREDENTIALS_ADVICE: &str = "the standby has its own flags: give its CA with --to-ca-cert, and one of \
+    its admins with --to-cert and --to-key, or with --to-token";
+
+const AFTER_HELP: &str = "\
+The standby takes over the source's backup schedule, at the URL that it has followed, unless it has a \
+schedule of its own. It also takes the cluster settings that you have not set on it, except groups-per-node. \
+It takes replicas only to raise the value of `flotilla init`, and only if it has enough nodes.
+
+The exit code is 0 once the standby serves requests. If it is not backed up, its `flotilla status` fails.";
 
 /// Arguments of `flotilla migration cutover`.
 #[derive(clap::Args, Debug)]
+#[command(after_help = AFTER_HELP)]
 pub struct CutoverArgs {
     /// Comma-separated gRPC addresses of the standby's nodes. --endpoints names the source
     #[arg(long, value_name = "ENDPOINTS", value_parser = endpoints::parse)]
@@ -48,6 +64,10 @@ pub struct CutoverArgs {
     /// cutover whose standby you have destroyed or abandoned
     #[arg(long)]
     force: bool,
+    /// Cut over from a secure cluster to an open one. Anyone who reaches a node can then read and change the
+    /// data
+    #[arg(long, conflicts_with = "cancel")]
+    insecure: bool,
 }
 
 /// Runs `flotilla migration cutover`.
@@ -58,10 +78,11 @@ pub async fn run(global: &GlobalArgs, args: CutoverArgs) -> Result<()> {
     })?;
     let source = connect::for_admin_operations(global).await.context("cannot use the source")?.admin();
     if let Some(standby) = standby.as_ref().filter(|_| !args.cancel) {
-        return cut_over(global, &source, standby, Options { max_lag: args.max_lag, force: args.force })
-            .await;
+        let options = Options { max_lag: args.max_lag, force: args.force, insecure: args.insecure };
+        return cut_over(global, &source, standby, options).await;
     }
-    match cutover::cancel(&source, standby.as_ref(), args.force).await? {
+    let admin = standby.as_ref().map(|standby| &standby.admin);
+    match cutover::cancel(&source, admin, args.force).await.map_err(explain)? {
         cancelled if global.json => output::json(&json!({ "cancelled": cancelled })),
         true if standby.is_none() => output::line(
             "cancelled the cutover; the source is serving requests, so make sure that the standby was not \
@@ -72,7 +93,14 @@ pub async fn run(global: &GlobalArgs, args: CutoverArgs) -> Result<()> {
     }
 }
 
-async fn connect_to_standby(global: &GlobalArgs, args: &CutoverArgs) -> Result<Option<Admin>> {
+/// The connection to the standby.
+struct Standby {
+    /// The global flags, with the standby's endpoints and credentials.
+    global: GlobalArgs,
+    admin: Admin,
+}
+
+async fn connect_to_standby(global: &GlobalArgs, args: &CutoverArgs) -> Result<Option<Standby>> {
     let Some(endpoints) = &args.to else { return Ok(None) };
     let mut standby = global.with(&endpoints.0, global.timeout);
     if args.to_ca_cert.is_some() || args.to_cert.is_some() || args.to_token.is_some() {
@@ -82,9 +110,29 @@ async fn connect_to_standby(global: &GlobalArgs, args: &CutoverArgs) -> Result<O
             client_key: args.to_key.clone(),
             user_token: args.to_token.clone(),
         };
-        standby.load_credentials()?;
+        standby.load_credentials().map_err(|error| exit::with_note(&error, CREDENTIALS_ADVICE))?;
     }
-    Ok(Some(connect::for_admin_operations(&standby).await?.admin()))
+    let client = connect::for_admin_operations(&standby).await.map_err(|error| {
+        match error.downcast_ref().is_some_and(is_about_credentials) {
+            true => exit::with_note(&error, CREDENTIALS_ADVICE),
+            false => error,
+        }
+    })?;
+    Ok(Some(Standby { global: standby, admin: client.admin() }))
+}
+
+fn is_about_credentials(error: &ClientError) -> bool {
+    matches!(error.kind(), ErrorKind::Tls | ErrorKind::Denied)
+}
+
+/// Names the standby's own flags if it is their values that `error` is about.
+fn explain(error: CutoverError) -> anyhow::Error {
+    match &error {
+        CutoverError::Standby(cause) if is_about_credentials(cause) => {
+            exit::with_note(&error.into(), CREDENTIALS_ADVICE)
+        }
+        _ => error.into(),
+    }
 }
 
 /// Chooses what to print of a cutover's frequent progress reports.
@@ -121,7 +169,7 @@ impl ProgressLog {
     }
 }
 
-async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options: Options) -> Result<()> {
+async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Standby, options: Options) -> Result<()> {
     if !global.json {
         output::stderr_line(
             "if you interrupt this command, run it again; until its commit, a cutover cancels itself \
@@ -137,35 +185,92 @@ async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Admin, options:
             output::stderr_line(format_args!("{}: {line}", state.name()));
         }
     };
-    let record = match cutover::run(source, standby, options, print).await {
-        Ok(record) => record,
+    match cutover::run(source, &standby.admin, options, print).await {
+        Ok(outcome) => Box::pin(report(global, source, standby, outcome)).await,
         Err(error) => {
             let record = cutover::read_record(source).await.ok();
-            return Err(exit::with_note(&anyhow::Error::new(error), describe_interruption(record.as_ref())));
+            Err(exit::with_note(&explain(error), describe_interruption(record.as_ref())))
         }
-    };
+    }
+}
+
+/// Prints the result of a cutover that is done. Nothing that it finds fails the command, because a script
+/// must not conclude that the source still serves.
+async fn report(global: &GlobalArgs, source: &Admin, standby: &Standby, outcome: Outcome) -> Result<()> {
+    let Outcome { record, refusals } = outcome;
+    refusals.iter().for_each(|refusal| output::stderr_line(format_args!("warning: {refusal}")));
     let unavailable_ms = record.unavailable_ms();
-    if global.json {
-        let state = record.state().name();
-        return output::json(
-            &json!({ "state": state, "standby": record.standby, "unavailable_ms": unavailable_ms }),
-        );
-    }
-    if let Some(unavailable_ms) = unavailable_ms {
-        output::line(format!(
-            "neither cluster served requests for at most {}",
-            format::millis(unavailable_ms)
-        ))?;
-    }
-    output::line(format!(
-        "the standby is serving requests, and the source is fenced for good\n{}\n\
-         give the standby a backup schedule with a new URL",
-        match record.endpoints.join(",").as_str() {
-            "" => "point your clients at the standby".to_owned(),
-            endpoints =>
-                format!("the source refers clients to {endpoints}; keep it running until they all use those"),
+    if !global.json {
+        if let Some(unavailable) = unavailable_ms.map(format::millis) {
+            output::line(format!("neither cluster served requests for at most {unavailable}"))?;
         }
-    ))
+        output::line("the standby is serving requests, and the source is fenced for good")?;
+        output::line(match record.endpoints.join(",").as_str() {
+            "" => "point your clients at the standby".to_owned(),
+            endpoints => {
+                format!("the source refers clients to {endpoints}; keep it running until they all use those")
+            }
+        })?;
+    }
+    let settings = cutover::different_settings(source, &standby.admin).await.ok();
+    let backups = first_backup::watch(&MigrationClient::new(&standby.global), FIRST_BACKUP_WAIT).await.ok();
+    if !global.json {
+        output::line(describe_settings(settings.as_deref()))?;
+        return output::line(describe_backup(backups.as_ref()));
+    }
+    let difference = |it: &DifferentSetting| {
+        let DifferentSetting { setting, source, standby } = it;
+        json!({ "name": setting.name, "source": source, "standby": standby })
+    };
+    output::json(&json!({
+        "state": record.state().name(),
+        "standby": record.standby,
+        "unavailable_ms": unavailable_ms,
+        "different_settings": settings.map(|all| all.iter().map(difference).collect::<Vec<_>>()),
+        "backed_up": backups.as_ref().map(|it| FirstBackup::of(it) == FirstBackup::Restorable),
+        "backups": backups.as_ref().map(crate::status::backups::json),
+    }))
+}
+
+/// Says which of the source's settings the new cluster does not have. `None` means that this is unknown.
+fn describe_settings(settings: Option<&[DifferentSetting]>) -> String {
+    let describe = |it: &DifferentSetting| {
+        let unit = Unit::of_setting(it.setting);
+        let own = it.standby.map_or_else(|| "default".to_owned(), |value| unit.format(value));
+        format!("{}={own} (the source has {})", it.setting.name, unit.format(it.source))
+    };
+    match settings {
+        None => "cannot compare the cluster settings; see `flotilla ctl settings` on both".to_owned(),
+        Some([]) => "the new cluster has the source's cluster settings".to_owned(),
+        Some(settings) => format!(
+            "the new cluster has the source's cluster settings, but keeps {}",
+            settings.iter().map(describe).collect::<Vec<_>>().join(", ")
+        ),
+    }
+}
+
+/// Says whether the new cluster is backed up. `response` is `None` if it does not respond.
+fn describe_backup(response: Option<&GetBackupsResponse>) -> String {
+    let Some(response) = response else {
+        return "cannot tell whether the new cluster is backed up; see its `flotilla status`".to_owned();
+    };
+    let schedule = response.backups.as_ref().and_then(|backups| backups.schedule.as_ref());
+    let url = schedule.map_or("", |schedule| schedule.url());
+    match FirstBackup::of(response) {
+        FirstBackup::Restorable => format!("the new cluster is backed up to {url}"),
+        FirstBackup::Pending => {
+            format!("the new cluster's first backup to {url} has not finished; see its `flotilla status`")
+        }
+        FirstBackup::Failing(cause) => format!(
+            "the new cluster is NOT backed up, because its schedule for {url} fails: {cause}; remove the \
+             cause, or run `flotilla backup schedule URL` on it with another URL"
+        ),
+        FirstBackup::Unscheduled => {
+            "the new cluster is NOT backed up; run `flotilla backup schedule URL --continuous` on it, with \
+             --take-over for the source's URL"
+                .to_owned()
+        }
+    }
 }
 
 /// Says in which condition an error has left the source. `record` is `None` if that does not respond.

@@ -7,6 +7,7 @@
 mod chain;
 pub mod client;
 mod cutover;
+mod first_backup;
 mod gc;
 pub mod restore;
 mod schedule;
@@ -43,7 +44,7 @@ pub enum BackupCommand {
         #[arg(long, value_name = "FILE", requires = "url")]
         credentials_file: Option<std::path::PathBuf>,
     },
-    /// Verify that a backup is complete and intact; needs no cluster. Exits with 1 if it is damaged
+    /// Read every byte of a backup and verify it; needs no cluster. Exits with 1 if it is damaged
     Verify(verify::VerifyArgs),
     /// Show, set or remove the schedule by which the cluster backs itself up
     Schedule(Box<schedule::ScheduleArgs>),

@@ -96,6 +96,8 @@ struct ProgressPrinter {
     rate_baseline: Option<(JobState, Instant, u64)>,
     /// The number of pending cleanup steps, and the time at which that number last changed.
     cleanup_pending: Option<(usize, Instant)>,
+    /// Whether a worker had an error at the last update.
+    was_failing: bool,
 }
 
 impl ProgressPrinter {
@@ -117,15 +119,20 @@ impl ProgressPrinter {
         if stale {
             return Ok(());
         }
-        let changed = self.last.as_ref() != Some(job);
+        let failing = workers.iter().find(|node| !node.last_error.is_empty() && !job.state().is_terminal());
+        let began_failing = !std::mem::replace(&mut self.was_failing, failing.is_some()) && failing.is_some();
+        let changed = began_failing || self.last.as_ref() != Some(job);
         self.last = Some(job.clone());
         if self.json {
             return if changed { output::json(&show::json(job, workers)) } else { Ok(()) };
         }
-        let line = self.format_line(job, workers);
+        let mut line = self.format_line(job, workers);
+        if let Some(node) = failing {
+            line += &format!("  node {}: {}", node.node, node.last_error);
+        }
         let bar = self.bar.get_or_insert_with(Progress::spinner);
-        // Without a terminal, print only one line per state.
-        if self.printed_state.replace(job.state()) == Some(job.state()) {
+        // Without a terminal, print only one line per state, and one when a worker begins to fail.
+        if self.printed_state.replace(job.state()) == Some(job.state()) && !began_failing {
             bar.set_label(line);
         } else {
             bar.set_status(line);

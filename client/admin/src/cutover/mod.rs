@@ -4,8 +4,13 @@
 //! keeps no state: each pass reads both clusters and takes the next step of the source's
 //! [record](flotilla_proto::migration_v1::cutover). A call may therefore be dropped at any time, be repeated,
 //! or run together with others.
+//!
+//! The standby also gets the source's cluster settings and backup schedule. That happens while the record is
+//! committed, so a repeated call finishes what a dropped one has begun. A standby that is nevertheless left
+//! without a schedule reports that by itself.
 
 mod calls;
+mod handover;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -14,9 +19,10 @@ use std::time::Duration;
 
 use flotilla_client::{Admin, ClientError};
 use flotilla_proto::migration_v1::{ChangeCutoverRequest, Cutover, CutoverState, GetBackupsResponse};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::users::access_rules;
+pub use handover::{DifferentSetting, different_settings};
 use plan::{Facts, Step};
 
 /// The delay between two passes that have to wait.
@@ -25,6 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const FENCED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a call waits in one state of the record, or for the source. The source itself cancels earlier.
 const STATE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the source's clients may have to wait for the standby to take over the backup schedule.
+const SCHEDULE_HEAD_START: Duration = Duration::from_secs(1);
 
 /// The next step if the standby of a committed cutover will not return.
 pub(crate) const LOST_STANDBY_ADVICE: &str = "if the standby is lost for good, destroy it and run `flotilla \
@@ -41,12 +49,24 @@ pub struct Options {
     pub max_lag: Duration,
     /// Whether to proceed although users would have different access on the standby. Default: false.
     pub force: bool,
+    /// Whether a secure source may hand its data to an open standby, which serves anyone. Default: false.
+    pub insecure: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { max_lag: Duration::from_secs(3), force: false }
+        Self { max_lag: Duration::from_secs(3), force: false, insecure: false }
     }
+}
+
+/// The result of [`run`].
+#[derive(Clone, Debug)]
+pub struct Outcome {
+    /// The source's record of the cutover, which is done.
+    pub record: Cutover,
+    /// Why the standby has refused a cluster setting or the backup schedule during this call. A standby of
+    /// cluster version 3 that is left without a schedule is unhealthy until an operator sets or removes it.
+    pub refusals: Vec<String>,
 }
 
 /// The error of [`run`] or [`cancel`]. At most one cluster is writable after any of them, unless an operator
@@ -67,8 +87,11 @@ pub enum CutoverError {
     Stalled(String),
 }
 
-/// Begins a cutover or continues the one in progress, and returns its record once the standby serves clients.
+/// Begins a cutover or continues the one in progress, and returns once the standby serves clients.
 /// `on_progress` is called repeatedly with the record's state and a description of the current step.
+///
+/// The standby takes the source's backup schedule, at the URL that it has followed, unless it has its own. It
+/// also takes the cluster settings, except for those that [`different_settings`] describes.
 ///
 /// # Errors
 /// See [`CutoverError`]. Before the commit, a cutover that stalls, fails a check or loses its standby is
@@ -79,8 +102,7 @@ pub async fn run(
     standby: &Admin,
     options: Options,
     mut on_progress: impl FnMut(CutoverState, &str),
-) -> Result<Cutover, CutoverError> {
-    let is_outage = |error: &ClientError| error.is_retryable() || error.is_indeterminate();
+) -> Result<Outcome, CutoverError> {
     let mut seen = Seen::default();
     let mut source_failed_at = None;
     loop {
@@ -112,6 +134,10 @@ pub async fn run(
     }
 }
 
+fn is_outage(error: &ClientError) -> bool {
+    error.is_retryable() || error.is_indeterminate()
+}
+
 /// What [`run`] remembers when a request fails.
 #[derive(Default)]
 struct Seen {
@@ -119,6 +145,8 @@ struct Seen {
     has_begun: bool,
     /// Whether the standby was open when it last responded. The call then does not cancel without it.
     is_promoted: bool,
+    /// What the standby has refused to take over.
+    refusals: Vec<String>,
 }
 
 /// Does the work of [`run`] until a request fails.
@@ -128,7 +156,7 @@ async fn take_steps(
     options: Options,
     seen: &mut Seen,
     on_progress: &mut impl FnMut(CutoverState, &str),
-) -> Result<Cutover, CutoverError> {
+) -> Result<Outcome, CutoverError> {
     let mut entered = (CutoverState::Unspecified, Instant::now());
     let mut last_wait = String::new();
     loop {
@@ -150,12 +178,10 @@ async fn take_steps(
             Err(problem) => return Err(give_up(source, standby, state, CutoverError::Refused(problem)).await),
         };
         let waiting = match step {
-            Step::Finish => return Ok(cutover),
+            Step::Finish => return Ok(Outcome { record: cutover, refusals: seen.refusals.clone() }),
             Step::Wait(reason) => Some(reason),
             Step::Begin(request) => {
-                if !options.force {
-                    check_users(source, standby).await?;
-                }
+                check_users(source, standby, options).await?;
                 let refusal = calls::change(source, request).await?;
                 seen.has_begun = refusal.is_none();
                 refusal
@@ -173,8 +199,16 @@ async fn take_steps(
                 let confirmed = access_rules(source).await.map_err(CutoverError::Source)?;
                 request.access_digest = confirmed.rules.digest();
                 on_progress(state, "opening the standby");
-                match calls::promote(standby, request).await? {
-                    None => calls::change(source, cutover.change_to(CutoverState::Done)).await?,
+                // Clients are waiting, so the settings are copied meanwhile.
+                let (promoted, copied) = tokio::join!(
+                    Box::pin(calls::promote(standby, request)),
+                    Box::pin(handover::copy_settings(source, standby))
+                );
+                match promoted? {
+                    None => {
+                        seen.refusals = copied?;
+                        Box::pin(finish(source, standby, &facts, &mut seen.refusals)).await?
+                    }
                     failure => failure,
                 }
             }
@@ -187,6 +221,27 @@ async fn take_steps(
         }
         sleep(if state.needs_fence() { FENCED_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }
+}
+
+/// Gives the open standby the backup schedule, and records that the cutover is done. Returns the source's
+/// refusal, like [`calls::change`].
+///
+/// The schedule goes first, because the source forgets it in that state. But its clients learn the standby's
+/// addresses only then, so they do not wait for a slow bucket.
+async fn finish(
+    source: &Admin,
+    standby: &Admin,
+    facts: &Facts,
+    refusals: &mut Vec<String>,
+) -> Result<Option<String>, CutoverError> {
+    let mut copying = Box::pin(handover::copy_schedule(standby, facts));
+    let done = calls::change(source, facts.cutover().change_to(CutoverState::Done));
+    let (refusal, done) = match timeout(SCHEDULE_HEAD_START, &mut copying).await {
+        Ok(refusal) => (refusal, done.await),
+        Err(_) => tokio::join!(copying, done),
+    };
+    refusals.extend(refusal);
+    done
 }
 
 /// Ends the outage of a cutover that cannot finish, where that is safe, and returns `error`. [`cancel`]
@@ -267,7 +322,7 @@ async fn read_source(source: &Admin) -> Result<GetBackupsResponse, CutoverError>
 
 async fn read_facts(source: &Admin, standby: &Admin) -> Result<Facts, CutoverError> {
     // The standby is read first. If a concurrent command has opened it, the source then shows the commit.
-    let restore = calls::get_backups(standby).await.map_err(CutoverError::Standby)?.restore;
+    let own = calls::get_backups(standby).await.map_err(CutoverError::Standby)?;
     let response = read_source(source).await?;
     Ok(Facts {
         source: source.client().cluster().to_string(),
@@ -275,14 +330,15 @@ async fn read_facts(source: &Admin, standby: &Admin) -> Result<Facts, CutoverErr
         now_ms: response.now_ms,
         standby: standby.client().cluster().to_string(),
         endpoints: standby.client().endpoints(),
-        restore: restore.unwrap_or_default(),
+        restore: own.restore.unwrap_or_default(),
+        standby_has_schedule: own.backups.is_some_and(|backups| backups.schedule.is_some()),
     })
 }
 
-async fn check_users(source: &Admin, standby: &Admin) -> Result<(), CutoverError> {
+async fn check_users(source: &Admin, standby: &Admin, options: Options) -> Result<(), CutoverError> {
     let source = access_rules(source).await.map_err(CutoverError::Source)?;
     let standby = access_rules(standby).await.map_err(CutoverError::Standby)?;
-    plan::check_users(&source, &standby).map_err(CutoverError::Refused)
+    plan::check_users(&source, &standby, options).map_err(CutoverError::Refused)
 }
 
 async fn check_final_users(
@@ -294,9 +350,7 @@ async fn check_final_users(
     let source = access_rules(source).await.map_err(CutoverError::Source)?;
     facts.check_backup_users(&source.rules).map_err(CutoverError::Refused)?;
     // A promoted standby may already have the source's users, in another state.
-    if options.force || facts.is_promoted() {
-        return Ok(());
-    }
+    let options = Options { force: options.force || facts.is_promoted(), ..options };
     let standby = access_rules(standby).await.map_err(CutoverError::Standby)?;
-    plan::check_users(&source, &standby).map_err(CutoverError::Refused)
+    plan::check_users(&source, &standby, options).map_err(CutoverError::Refused)
 }

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::AccessRules;
+use flotilla_proto::ctrl_v1::access::User;
 use flotilla_proto::format;
 use flotilla_proto::migration_v1::{
     Backups, ChangeCutoverRequest, Cutover, CutoverState, RestoreOutcome, RestoreRecord, Standby,
 };
 use flotilla_proto::restore_v1::RunRequest;
 
-use super::IN_DOUBT_ADVICE;
+use super::{IN_DOUBT_ADVICE, Options};
 use crate::users::AccessReport;
 
 pub(super) const LIFTING: &str = "waiting for every group of the source to lift its fence";
@@ -28,6 +29,7 @@ pub(super) struct Facts {
     pub endpoints: Vec<String>,
     /// The standby's latest restore. Its id is 0 if there is none.
     pub restore: RestoreRecord,
+    pub standby_has_schedule: bool,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -37,7 +39,7 @@ pub(super) enum Step {
     Change(ChangeCutoverRequest),
     /// Check the users again, now that the fence keeps them from changing, and commit.
     Commit(ChangeCutoverRequest),
-    /// Promote the standby, and record that the cutover is done.
+    /// Promote the standby, give it the settings and the schedule, and record that the cutover is done.
     Open(RunRequest),
     Wait(String),
     Finish,
@@ -218,18 +220,43 @@ pub(super) fn check_cancel(cutover: &Cutover, facts: Option<&Facts>, force: bool
     Ok(never_opens)
 }
 
-/// Checks that the source's users will have the same access on the standby. Opening it adds and enables them,
-/// but it keeps its own users and roles of the same names.
-pub(super) fn check_users(source: &AccessReport, standby: &AccessReport) -> Result<(), String> {
-    let own = &standby.rules;
-    let user = source.rules.users.iter().find(|it| own.user(&it.name).is_some_and(|own| own != *it));
-    let role = source.rules.roles.iter().find(|it| own.role(&it.name).is_some_and(|own| own != *it));
-    let problem = match (source.status.enforced, standby.status.enforced, user, role) {
-        (true, false, ..) => "is open, and would admit anyone; secure it".to_owned(),
-        (false, true, ..) => "requires credentials, unlike the source; use an open standby".to_owned(),
-        (true, true, Some(user), _) => format!("has its own, different user {}; delete it there", user.name),
-        (true, true, _, Some(role)) => format!("has its own, different role {}; delete it there", role.name),
-        _ => return Ok(()),
+/// Checks that the source's users will have the same access on the standby, as far as `options` demand it.
+/// Opening the standby adds and enables them, but it keeps its own users and roles of the same names.
+pub(super) fn check_users(
+    source: &AccessReport,
+    standby: &AccessReport,
+    options: Options,
+) -> Result<(), String> {
+    let problem = match (source.status.enforced, standby.status.enforced) {
+        (true, false) if !options.insecure => {
+            return Err("the source is secure, but the standby is open and would serve its data to anyone; \
+                        start the standby's nodes with --certs-dir, or add --insecure to accept that"
+                .to_owned());
+        }
+        (_, false) => None,
+        (false, true) => Some("requires credentials, unlike the source; use an open standby".to_owned()),
+        (true, true) => find_conflict(&source.rules, &standby.rules),
     };
-    Err(format!("the standby {problem}, or add --force if that is intended"))
+    match problem.filter(|_| !options.force) {
+        Some(problem) => Err(format!("the standby {problem}, or add --force if that is intended")),
+        None => Ok(()),
+    }
+}
+
+/// Describes the first of the standby's `own` rules that would change the access of a user of `source`.
+fn find_conflict(source: &AccessRules, own: &AccessRules) -> Option<String> {
+    if let Some(user) = source.users.iter().find(|it| own.user(&it.name).is_some_and(|own| own != *it)) {
+        return Some(format!("has its own, different user {}; delete it there", user.name));
+    }
+    if let Some(role) = source.roles.iter().find(|it| own.role(&it.name).is_some_and(|own| own != *it)) {
+        return Some(format!("has its own, different role {}; delete it there", role.name));
+    }
+    let is_cut_off = |it: &&User| {
+        it.tokens.is_empty() && own.certificate_cutoff_ms(&it.name) > source.certificate_cutoff_ms(&it.name)
+    };
+    let name = &source.users.iter().find(is_cut_off)?.name;
+    Some(format!(
+        "has deleted a user {name}, and will refuse the certificates that were issued for that name before, \
+         so that user will need a new one; give the user a token"
+    ))
 }

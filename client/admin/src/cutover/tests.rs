@@ -1,10 +1,11 @@
 //! The decisions of a cutover. The simulator runs whole cutovers.
 
-use flotilla_proto::ctrl_v1::AccessRules;
 use flotilla_proto::ctrl_v1::access::User;
+use flotilla_proto::ctrl_v1::settings::Setting;
+use flotilla_proto::ctrl_v1::{AccessRules, ClusterSettings, NodeRecord, Registry};
 use flotilla_proto::migration_v1::CutoverState::*;
 use flotilla_proto::migration_v1::{
-    Backups, ChainRecord, RestoreOutcome, RestoreRecord, Standby, StandbyBase,
+    BackupSchedule, Backups, ChainRecord, JobTarget, RestoreOutcome, RestoreRecord, Standby, StandbyBase,
 };
 
 use super::*;
@@ -24,6 +25,7 @@ fn facts(state: CutoverState) -> Facts {
         standby: "b".into(),
         endpoints: vec!["b:1".into(), "b".repeat(1020), "b:2".into()],
         restore: RestoreRecord { id: 7, source: "a".into(), standby: Some(standby), ..Default::default() },
+        standby_has_schedule: false,
     }
 }
 
@@ -98,10 +100,17 @@ fn users_must_keep_their_access() {
         let status = AccessUpdate { revision: 1, enforced, unconfirmed_nodes: Vec::new() };
         AccessReport { rules: AccessRules { users, ..AccessRules::default() }, status }
     };
-    let check = |standby| plan::check_users(&report(true, "shop", "writer"), &standby);
+    let check = |standby| plan::check_users(&report(true, "shop", "writer"), &standby, Options::default());
     assert_eq!(check(report(true, "operator", "admin")), Ok(()));
     assert!(check(report(true, "shop", "reader")).unwrap_err().contains("user shop"));
     assert!(check(report(false, "shop", "writer")).unwrap_err().contains("is open"));
+    let is_allowed = |enforced, force, insecure| {
+        let options = Options { force, insecure, ..Options::default() };
+        plan::check_users(&report(true, "shop", "writer"), &report(enforced, "shop", "reader"), options)
+            .is_ok()
+    };
+    assert!(!is_allowed(false, true, false) && is_allowed(false, false, true));
+    assert!(is_allowed(true, true, false) && !is_allowed(true, false, true));
 }
 
 #[test]
@@ -115,4 +124,58 @@ fn commit_needs_the_backup_to_have_the_users_of_the_source() {
     backup.users.push(User { name: "intruder".into(), ..User::default() });
     standby(&mut facts).access_digest = backup.digest();
     assert!(facts.check_backup_users(&source).unwrap_err().contains("not the source's"));
+}
+
+#[test]
+fn standby_takes_the_settings_that_no_operator_has_chosen_for_it() {
+    let registry = |nodes: usize, values: &str| {
+        let mut settings = ClusterSettings::default();
+        for (name, value) in values.split(' ').filter_map(|it| it.split_once('=')) {
+            Setting::from_name(name).unwrap().set_from_str(&mut settings, value).unwrap();
+        }
+        Registry {
+            nodes: vec![NodeRecord::default(); nodes],
+            settings: Some(settings),
+            ..Registry::default()
+        }
+    };
+    let init = "replicas=3 groups-per-node=1 balance-replicas-after=10s";
+    for (source, nodes, standby, expected) in [
+        (init, 3, init, ""),
+        (
+            "moves-max=9 watch-keep=1h node-lost-after=0",
+            3,
+            "moves-max=4",
+            "node-lost-after=0ms watch-keep=3600s",
+        ),
+        ("groups-per-node=4 replicas=5", 5, "", ""),
+        ("groups-per-node=4 replicas=5", 5, init, "replicas=5"),
+        ("replicas=5", 4, init, ""),
+        ("replicas=1", 3, init, ""),
+        ("replicas=5", 5, "replicas=1", ""),
+        ("balance-replicas-after=0", 3, init, "balance-replicas-after=0ms"),
+        ("balance-replicas-after=0", 3, "balance-replicas-after=1h", ""),
+    ] {
+        let copied = handover::settings_to_copy(&registry(5, source), &registry(nodes, standby));
+        let copied: Vec<_> = copied.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        assert_eq!(copied.join(" "), expected, "from {source} to {standby}");
+    }
+}
+
+#[test]
+fn standby_takes_the_schedule_with_its_own_url_and_credentials_unless_it_has_one() {
+    let schedule = |url: &str, credentials: &str| BackupSchedule {
+        target: Some(JobTarget { url: url.into(), credentials: credentials.into(), ..JobTarget::default() }),
+        keep: 30,
+        point_interval_ms: 1000,
+        ..BackupSchedule::default()
+    };
+    let mut facts = facts(Committed);
+    facts.backups.schedule = Some(schedule("file:///old/prod", "old"));
+    facts.restore.url = "file:///new/prod".into();
+    standby(&mut facts).credentials = "new".into();
+    let request = |version| handover::schedule_request(&facts, version).map(|it| (it.schedule, it.take_over));
+    assert_eq!(request(3), Some((Some(schedule("file:///new/prod", "new")), true)));
+    assert_eq!(request(2), Some((Some(schedule("file:///new/prod-b", "new")), false)));
+    assert_eq!(handover::schedule_request(&Facts { standby_has_schedule: true, ..facts }, 3), None);
 }

@@ -42,6 +42,13 @@ pub const GROUPS_PER_NODE_MAX: u32 = 64;
 /// How long the target of `groups_per_node` must have been unchanged before the scheduler creates groups.
 pub const GROUPS_PER_NODE_DELAY_SECONDS: u64 = 5;
 
+/// The value that `flotilla init` gives `replicas`, unless it is told another.
+pub const REPLICAS_AT_INIT: u32 = 3;
+
+/// The value that `flotilla init` gives `balance_replicas_after_ms` where the controller places the groups.
+/// It lets the groups for a new node join first, so that no replica moves needlessly.
+pub const BALANCE_REPLICAS_AFTER_MS_AT_INIT: u64 = 2 * GROUPS_PER_NODE_DELAY_SECONDS * 1000;
+
 /// The smallest nonzero `node_lost_after_ms`.
 ///
 /// The last heartbeats of nodes that fail together can be several seconds apart. After this time the

@@ -1,11 +1,17 @@
-//! The mistakes and disasters around a cutover that must not leave two writable clusters, and the
-//! certificates with which clients follow it.
+//! The mistakes and disasters around a cutover that must not leave two writable clusters, and the README's
+//! commands between two clusters with their own CAs.
+
+use std::path::Path;
+use std::process::Stdio;
 
 use flotilla_client::access::{Grant, Permission};
 use flotilla_client::{Client, ClientOptions, Environment, ErrorKind, Tls};
+use flotilla_e2e::cluster::binary::CommandOutput;
 use flotilla_e2e::cluster::{Cluster, binary, eventually, key_in_shard, secure, shards_of};
-use flotilla_e2e::migration_fixture::TIMEOUT;
+use flotilla_e2e::migration_fixture::{TIMEOUT, TestStore};
+use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 
+const README: &str = include_str!("../../../../../README.md");
 const SHARDS: u32 = 2;
 const SERVING: &str = "GET /readyz?check=serving";
 
@@ -82,20 +88,71 @@ async fn neither_a_promotion_nor_a_recovery_opens_a_second_cluster() {
     source.finish().await;
 }
 
+/// Returns the commands in the README's table of a migration, each with where it runs.
+fn readme_commands() -> Vec<(&'static str, &'static str)> {
+    let (_, table) = README.split_once("| On | Run | Result |\n").expect("the README has the table");
+    let mut commands = Vec::new();
+    for row in table.lines().skip(1).take_while(|line| !line.is_empty()) {
+        let cells: Vec<&str> = row.split('|').map(str::trim).collect();
+        commands.extend(cells[2].split('`').skip(1).step_by(2).map(|command| (cells[1], command)));
+    }
+    commands
+}
+
+/// Runs `command` in the shell of an operator of `cluster`, with no flag added.
+async fn run_in_shell(cluster: &Cluster, command: &str, variables: &[(&str, &str)]) -> CommandOutput {
+    let file = |name: &str| cluster.certs_dir().join(name).display().to_string();
+    let own = [
+        ("PATH", binary::flotilla_path().with_file_name("").display().to_string()),
+        ("FLOTILLA_ENDPOINTS", cluster.endpoints().join(",")),
+        ("FLOTILLA_TIMEOUT", "60s".to_owned()),
+        ("FLOTILLA_CA_CERT", file("ca.crt")),
+        ("FLOTILLA_CERT", file("client-root.crt")),
+        ("FLOTILLA_KEY", file("client-root.key")),
+    ];
+    let own = own.iter().map(|(name, value)| (*name, value.as_str()));
+    let variables: Vec<_> = own.chain(variables.iter().copied()).collect();
+    binary::run_program(Path::new("/bin/sh"), &["-uc", command], Stdio::null(), &variables).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_follow_only_a_successor_whose_certificate_they_trust() {
-    let start = async |shards| {
-        let cluster = Cluster::single_node().shards(shards).secure().start().await;
-        cluster.join(&cluster.client().await, &[(1, &[1])]).await;
-        cluster
-    };
-    let source = Box::pin(start(SHARDS)).await;
-    let standby = Box::pin(start(SHARDS + 1)).await;
+async fn readme_moves_a_secure_cluster_and_clients_follow_only_a_ca_that_they_trust() {
+    let store = TestStore::in_memory().await;
+    let endpoint = format!("http://{}", store.address());
+    let builder = Cluster::single_node().shards(SHARDS).secure().env_vars(&[
+        ("AWS_ACCESS_KEY_ID", ACCESS_KEY),
+        ("AWS_SECRET_ACCESS_KEY", SECRET_KEY),
+        ("AWS_ENDPOINT_URL", &endpoint),
+        ("AWS_ALLOW_HTTP", "true"),
+    ]);
+    let (source, root) = Box::pin(builder.clone().start_with_groups(&[(1, &[1])])).await;
+    let standby = Box::pin(builder.shards(64).start_uninitialised()).await;
     let grants = [Permission::Read, Permission::Write].map(|it| Grant::new(it, "")).into();
-    let token = secure::add_user(&source.client().await, "app", grants).await;
-    let url = source.backup_url("continuous");
-    source.flotilla(&["backup", "schedule", &url, "--continuous=1s"]).await.expect(0, &[]);
-    until_printed(&standby, &["restore", &url, "--follow"], "is a standby").await;
+    let token = secure::add_user(&root, "app", grants).await;
+    source.flotilla(&["ctl", "settings", "watch-keep=2h", "moves-max=9"]).await.expect(0, &[]);
+
+    let url = store.url("prod");
+    let new = standby.endpoints().join(",");
+    let certs = standby.certs_dir().display().to_string();
+    let variables = [("BACKUP", url.as_str()), ("NEW", &new), ("CERTS", &certs)];
+    let run = async |(place, command): (&str, &str)| {
+        let cluster = match place {
+            "The old cluster" => &source,
+            "The new nodes" => &standby,
+            other => panic!("the README runs a command on {other:?}"),
+        };
+        run_in_shell(cluster, command, &variables).await
+    };
+    let mut commands = readme_commands();
+    let cutover = commands.pop().expect("the table has commands");
+    for command in commands {
+        run(command).await.expect(0, &[]);
+    }
+    standby.flotilla(&["ctl", "settings", "moves-max=2"]).await.expect(0, &[]);
+    for (flags, code) in [("", 1), (r#"--to-ca-cert "$CERTS/ca.crt""#, 5)] {
+        let incomplete = format!(r#"flotilla migration cutover --to "$NEW" {flags}"#);
+        run((cutover.0, &incomplete)).await.expect(code, &["--to-ca-cert", "--to-cert"]);
+    }
 
     let file = |name: &str| source.dir().join(name).display().to_string();
     let [old_ca, new_ca] =
@@ -119,11 +176,8 @@ async fn clients_follow_only_a_successor_whose_certificate_they_trust() {
             (is_locked && std::fs::exists(file("cursor")).unwrap()).then_some(()).ok_or(String::new())
         };
         eventually("the lock and the watch have started", TIMEOUT, has_started).await;
-        let to = standby.as_root(&[]).into_iter().map(|flag| flag.replacen("--", "--to-", 1));
-        let to: Vec<_> = to.chain([format!("--to={}", standby.endpoints().join(","))]).collect();
-        let cutover: Vec<_> =
-            ["migration", "cutover"].into_iter().chain(to.iter().map(String::as_str)).collect();
-        source.flotilla(&cutover).await.expect(0, &["refers clients to", &standby.endpoints()[0]]);
+        let announced = ["refers clients to", &new, "keeps moves-max=2 (the source has 9)", &url];
+        run(cutover).await.expect(0, &announced);
 
         assert_eq!(client.put("key", "untrusted").await.unwrap_err().kind(), ErrorKind::Tls);
         run_as_app("old.crt", &["get", "key"]).await.expect(1, &["append its ca.crt"]);
@@ -147,9 +201,14 @@ async fn clients_follow_only_a_successor_whose_certificate_they_trust() {
     let lock =
         async { run_as_app("both.crt", &["lock", "lock", "--ttl=5m", "--", "sh", "-c", &script]).await };
     let ((), watched, locked) = tokio::join!(Box::pin(operator), Box::pin(watch), Box::pin(lock));
-    watched.expect(0, &["reset_shard\t2", "put\tkey\tnew"]);
+    watched.expect(0, &["reset_shard\t63", "put\tkey\tnew"]);
     assert_eq!(locked.expect(0, &[]).stderr, "");
     assert_eq!(client.get("lock").await.unwrap(), None, "the lock was released in the successor");
+
+    let settings = standby.registry(&standby.client().await).await.settings.unwrap();
+    assert_eq!((settings.watch_keep_seconds, settings.moves_max), (Some(7200), Some(2)));
+    standby.flotilla(&["backup", "schedule", "--wait"]).await.expect(0, &[&url, "last restorable point"]);
+    run(cutover).await.expect(0, &["the new cluster is backed up"]);
     source.finish().await;
     standby.finish().await;
 }
