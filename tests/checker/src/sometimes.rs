@@ -19,7 +19,7 @@ const fn sometimes(name: &'static str, description: &'static str) -> SometimesAs
 }
 
 /// All sometimes-assertions.
-pub const ALL: [SometimesAssertion; 84] = [
+pub const ALL: [SometimesAssertion; 86] = [
     sometimes("elections", "a group elected a leader after its first one"),
     sometimes("group_woken", "a group hibernated and was woken"),
     sometimes("hibernation_lost_quorum", "a hibernating leader lost contact with its quorum"),
@@ -73,6 +73,8 @@ pub const ALL: [SometimesAssertion; 84] = [
     sometimes("takeovers", "another node took over a cloud migration"),
     sometimes("restored", "a dump was restored into a fresh cluster and verified"),
     sometimes("restores_interrupted", "the node driving a restore crashed, and another one took over"),
+    sometimes("impostors_refused", "a cluster with the id of a backup's writer was refused its prefix"),
+    sometimes("prefixes_taken_over", "another cluster took a backup's prefix over, and ran its retention"),
     sometimes("resumed_uploads", "an interrupted upload was resumed"),
     sometimes("admin_replace_replica", "an administrator moved a replica to another node"),
     sometimes("admin_transfer_leader", "an administrator transferred a group's leadership"),

@@ -32,7 +32,7 @@
 //!                   hash every message, poll and outcome                       (trace)
 //! ```
 //!
-//! In one seed of ten, [`continuous`] replaces steps 2 to 6 with a continuous backup to a second cluster.
+//! In one seed of eight, [`continuous`] replaces steps 2 to 6 with a continuous backup to a second cluster.
 //!
 //! A failed run prints the command that reproduces it, and [`shrink`] minimizes it. [`fault_matrix`] injects
 //! a fault at each step of a shard move. [`mutants`] checks that the simulator detects injected bugs.

@@ -212,7 +212,7 @@ impl MigrationWorkload {
         let node = self.rng.range(1, self.world.plan.controllers);
         let request = GetRequest { id, stale: true };
         let address = address(node);
-        let call = self.call_node(&address, |mut grpc| async move {
+        let call = self.call_node(&address, RPC_TIMEOUT, |mut grpc| async move {
             grpc.get(with_identity(request, Some(CLUSTER))).await
         });
         let GetResponse { job, .. } = call.await.ok()?;
@@ -230,9 +230,23 @@ impl MigrationWorkload {
         F: Fn(MigrationClient) -> Fut,
         Fut: Future<Output = Result<Response<ChangeResponse>, Status>>,
     {
+        self.call_leader_within(RPC_TIMEOUT, stop, call).await
+    }
+
+    /// Like [`Self::call_leader`], with a timeout of `limit` for each attempt.
+    pub(crate) async fn call_leader_within<F, Fut>(
+        &self,
+        limit: Duration,
+        stop: &CancellationToken,
+        call: F,
+    ) -> Option<ChangeResponse>
+    where
+        F: Fn(MigrationClient) -> Fut,
+        Fut: Future<Output = Result<Response<ChangeResponse>, Status>>,
+    {
         let mut endpoint = address(self.rng.range(1, self.world.plan.controllers));
         loop {
-            match self.call_node(&endpoint, &call).await {
+            match self.call_node(&endpoint, limit, &call).await {
                 Ok(ChangeResponse { leader: Some(LeaderHint { address, .. }), .. })
                     if !address.is_empty() =>
                 {
@@ -248,14 +262,14 @@ impl MigrationWorkload {
         }
     }
 
-    async fn call_node<T, F, Fut>(&self, address: &str, call: F) -> Result<T, Status>
+    async fn call_node<T, F, Fut>(&self, address: &str, limit: Duration, call: F) -> Result<T, Status>
     where
         F: FnOnce(MigrationClient) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let service = self.env.network.connect(address, ConnectionClass::Client);
         let service = service.map_err(|error| Status::unavailable(error.to_string()))?;
-        match timeout(RPC_TIMEOUT, call(MigrationClient::new(service))).await {
+        match timeout(limit, call(MigrationClient::new(service))).await {
             Ok(reply) => reply.map(Response::into_inner),
             Err(_) => Err(Status::deadline_exceeded("the RPC timed out")),
         }

@@ -182,6 +182,7 @@ const fn sim_flags(bug: Mutant) -> &'static str {
             chain_flags!("promote --classes network --with network --faults-ms 3000")
         }
         Mutant::StandbyAppliesEarly => chain_flags!("promote --no-faults --faults-ms 3000"),
+        Mutant::WriterKnownById => chain_flags!("impostor --no-faults --faults-ms 3000"),
         Mutant::SessionsNotArchived
         | Mutant::CutoverSkipsLastPoint
         | Mutant::CancelAfterCommit

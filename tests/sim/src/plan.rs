@@ -134,6 +134,8 @@ pub struct SimPlan {
     pub schedules: bool,
     /// How a second cluster uses the continuous backup, if the run has one. It then has no other backups.
     pub continuous: Option<Scenario>,
+    /// Whether the bucket of the continuous backup denies every deletion of an object.
+    pub forbids_deletion: bool,
     /// The object store's faults during the fault phase.
     pub object_store_faults: ObjectStoreFaults,
     /// Whether dump files are uploaded in many small parts, so that a crash can interrupt an upload.
@@ -215,7 +217,7 @@ pub struct Overrides {
     /// Whether to end by restoring the last dump into a new cluster. Has no effect without migrations.
     #[arg(long)]
     pub restores: Option<bool>,
-    /// Run a continuous backup and a second cluster. Without any override, a tenth of the seeds do.
+    /// Run a continuous backup and a second cluster. Without any override, an eighth of the seeds do.
     #[arg(
         long,
         value_enum,
@@ -225,6 +227,9 @@ pub struct Overrides {
         ]
     )]
     pub continuous: Option<Scenario>,
+    /// Let the bucket deny every deletion. Without any override, a fifth of the continuous backups have that.
+    #[arg(long, requires = "continuous")]
+    pub forbids_deletion: bool,
     /// Whether to check liveness and health with faults that are not healed. A third of the seeds do.
     #[arg(long, conflicts_with = "case")]
     pub partial_failure: Option<bool>,
@@ -302,6 +307,7 @@ impl Overrides {
             ("resize", self.resize),
             ("upgrade", self.upgrade),
             ("clock-jumps", self.clock_jumps),
+            ("forbids-deletion", self.forbids_deletion),
             ("no-faults", self.no_faults),
             ("fake-fsync", self.fake_fsync),
         ];
@@ -379,6 +385,8 @@ impl SimPlan {
             None => Self::draw(seed, overrides),
             continuous => Self {
                 continuous,
+                forbids_deletion: overrides.forbids_deletion
+                    || (is_plain && Rng::new(seed).fork("forbidden deletion", 0).permille(200)),
                 migrates: false,
                 schedules: false,
                 restores: false,
@@ -487,6 +495,7 @@ impl SimPlan {
             resize: overrides.resize,
             upgrade: overrides.upgrade,
             continuous: None,
+            forbids_deletion: false,
             balances: false,
             scale: false,
             redis: false,
@@ -550,6 +559,7 @@ impl SimPlan {
             entry("cloud migrations", format!("{}, {:?}", self.migrates, self.object_store_faults)),
             entry("backup schedule", self.schedules.to_string()),
             entry("continuous backup", format!("{:?}", self.continuous)),
+            entry("bucket forbids deletion", self.forbids_deletion.to_string()),
             entry("rebalancing", self.balances.to_string()),
             entry("restore", self.restores.to_string()),
             entry("clients", format!("{} and {} administrators", self.clients, self.admins)),

@@ -66,7 +66,8 @@ const COVERAGE_SEEDS_MIN: u64 = 100;
 /// to occur in one seed of 30. The same is assumed for the faults and for reported outages. Freeze
 /// timeouts were counted 8 times in 2,043 seeds. A hibernating leader lost its quorum in 5 of 30 seeds with
 /// early hibernation, which half of all seeds have. Short retention and watchers meet in one seed of 6.
-const RARE_EVENT_SEEDS_MIN: [(&str, u64); 23] = [
+/// One seed in 40 has an impostor.
+const RARE_EVENT_SEEDS_MIN: [(&str, u64); 25] = [
     ("space_move", 300),
     ("migrations_cancelled", 300),
     ("takeovers", 300),
@@ -89,6 +90,8 @@ const RARE_EVENT_SEEDS_MIN: [(&str, u64); 23] = [
     ("outages_reported", 300),
     ("snapshot_resumed", 300),
     ("auto_rebalanced_under_faults", 300),
+    ("impostors_refused", 400),
+    ("prefixes_taken_over", 400),
     ("freeze_timeouts", 3_000),
 ];
 

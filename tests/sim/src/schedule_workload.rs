@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::{BackupSchedule, Backups, JobTarget};
-use flotilla_dump::MANIFEST_NAME;
+use flotilla_dump::{Claim, MANIFEST_NAME};
 use flotilla_proto::identity::with_identity;
-use flotilla_proto::migration_v1::{ChangeCode, JobOptions, SetScheduleRequest};
+use flotilla_proto::migration_v1::{ChangeCode, ChangeResponse, JobOptions, SetScheduleRequest};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -26,6 +26,9 @@ const PREFIX: &str = "scheduled/";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the healed cluster may take for each step of [`ScheduleWorkload::finish`].
 const TIME_LIMIT: Duration = Duration::from_secs(120);
+/// The timeouts of one attempt to set a schedule, and to take a prefix over. Both wait for the bucket.
+const SET_TIMEOUT: Duration = Duration::from_secs(8);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A schedule that has been set, and the task that watches it.
 pub(crate) struct ScheduleWorkload {
@@ -118,7 +121,8 @@ impl ScheduleWorkload {
         }
         let (objects, uploads) = world.object_store.keys();
         let is_leftover = |key: &&String| {
-            key.starts_with(PREFIX) && !kept.iter().any(|kept| key.starts_with(kept.as_str()))
+            key.strip_prefix(PREFIX).is_some_and(|name| !name.starts_with(Claim::PREFIX))
+                && !kept.iter().any(|kept| key.starts_with(kept.as_str()))
         };
         let leftovers: Vec<&String> = objects.iter().chain(&uploads).filter(is_leftover).collect();
         if !leftovers.is_empty() || kept.len() > self.schedule.keep as usize {
@@ -143,16 +147,29 @@ pub async fn set(
     request_id: u64,
     schedule: Option<BackupSchedule>,
 ) -> Result<(), String> {
-    let request = SetScheduleRequest { request_id, schedule };
+    match send(client, request(request_id, schedule)).await {
+        Some(response) if response.code() == ChangeCode::Accepted => Ok(()),
+        other => Err(format!("the backup schedule was not changed: {other:?}")),
+    }
+}
+
+/// Returns the request that sets or removes the schedule. It turns off the points and the backlog limit of
+/// the previous one, unless `schedule` has them.
+pub fn request(request_id: u64, schedule: Option<BackupSchedule>) -> SetScheduleRequest {
+    let reset =
+        schedule.iter().flat_map(|_| ["point_interval_ms", "backlog_bytes"]).map(str::to_owned).collect();
+    SetScheduleRequest { request_id, schedule, reset, take_over: false }
+}
+
+/// Returns the response of the controller's leader to `request`, or `None` after two minutes.
+pub async fn send(client: &MigrationWorkload, request: SetScheduleRequest) -> Option<ChangeResponse> {
     let never = CancellationToken::new();
-    let call = client.call_leader(&never, |mut grpc| {
+    let limit = if request.take_over { TAKEOVER_TIMEOUT } else { SET_TIMEOUT };
+    let call = client.call_leader_within(limit, &never, |mut grpc| {
         let request = request.clone();
         async move { grpc.set_schedule(with_identity(request, Some(client.world.cluster()))).await }
     });
-    match timeout(TIME_LIMIT, call).await {
-        Ok(Some(response)) if response.code() == ChangeCode::Accepted => Ok(()),
-        other => Err(format!("the backup schedule was not changed: {other:?}")),
-    }
+    timeout(TIME_LIMIT, call).await.ok().flatten()
 }
 
 /// Returns the backups according to the most recent controller replica that is running, and whether a job is

@@ -7,11 +7,12 @@
 //!
 //! * A node that has confirmed a revocation never admits the token again, even with a wiped or corrupt disk.
 //! * A node that has confirmed a token never rejects it before its revocation is requested.
+//! * The rules keep a cutoff for the certificates of every deleted user, also after a restore.
 //! * A recovery keeps every change that a surviving node has confirmed.
 //! * A restore brings back all users and roles, and admits none of them until they are enabled.
 //! * A cutover keeps every change that was acknowledged before it was done, and enables the users.
 //!
-//! The simulator has no TLS, so certificates are not covered.
+//! The simulator has no TLS, so no certificate is ever presented.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -328,6 +329,13 @@ impl UserWorkload {
                 let what = if exists { "revocation" } else { "creation" };
                 return Err(violation(format!("the confirmed {what} of a token of {} is lost", token.user)));
             }
+            // A user is deleted only after its token was issued. Earlier cluster versions record no cutoff.
+            let is_deleted = rules.users.iter().all(|user| user.name != token.user);
+            let needs_cutoff = is_deleted && has_survived(&token.added_on) && !self.world.plan.upgrade;
+            if needs_cutoff && rules.certificate_cutoff_ms(&token.user) == 0 {
+                return Err(violation(format!("the deleted user {} has no certificate cutoff", token.user)));
+            }
+            self.world.count("certificate_cutoffs_checked", u64::from(needs_cutoff));
         }
         Ok(())
     }
@@ -405,7 +413,9 @@ impl UserWorkload {
         let users = |rules: &AccessRules| {
             Vec::from_iter(rules.users.iter().filter(|it| !is_harness_user(&it.name)).cloned())
         };
-        if (users(&enabled), &enabled.roles) != (users(&dumped), &dumped.roles) {
+        let has_cutoffs =
+            dumped.certificate_cutoffs.iter().all(|it| enabled.certificate_cutoff_ms(&it.user) != 0);
+        if (users(&enabled), &enabled.roles) != (users(&dumped), &dumped.roles) || !has_cutoffs {
             return Err(violation(format!("the rules {dumped:?} were restored as {enabled:?}")));
         }
         self.world.count("users_restored", users(&enabled).len() as u64);

@@ -32,7 +32,7 @@ use crate::migration_workload::StartedMigration;
 use crate::net::{
     ByteStream, FIRST_CLIENT_HOST, HostId, HostNetwork, SimNet, address, forwarded_address, peer_address,
 };
-use crate::objstore::SimObjectStore;
+use crate::objstore::{Sender, SimObjectStore};
 use crate::plan::{FaultClass, SimPlan};
 use crate::trace::Trace;
 use flotilla_env::Rng;
@@ -48,6 +48,9 @@ const SOCKET_FLUSH_DELAY: std::time::Duration = std::time::Duration::from_millis
 
 /// The id of the initial cluster.
 pub const CLUSTER: ClusterId = ClusterId(0x51);
+
+/// The number of a cluster that [`World::namesake`] creates.
+const NAMESAKE_NUMBER: u16 = 100;
 
 /// The new cluster that replaces the initial one for a restore.
 #[derive(Clone, Debug)]
@@ -78,7 +81,7 @@ pub struct World {
     pub stopwatch: Stopwatch,
     /// The failpoints and probes, shared by all nodes.
     pub failpoints: Failpoints,
-    /// The number of clusters that were created before this one.
+    /// The number of [`World::second_cluster`] calls that lead to this one, or `NAMESAKE_NUMBER`.
     number: u16,
     hosts: BTreeMap<HostId, Host>,
     /// The hosts that are not part of the cluster at the moment.
@@ -115,6 +118,28 @@ impl World {
         });
         self.net.next_cluster.get_or_init(|| (second.number, second.net.clone()));
         second
+    }
+
+    /// Like [`World::second_cluster`], but the cluster has this one's id and addresses, as after a second
+    /// installation. No other cluster reaches it. A run can have one such cluster.
+    pub fn namesake(&self, plan: SimPlan) -> Arc<Self> {
+        Arc::new(Self {
+            object_store: self.object_store.clone(),
+            stopwatch: self.stopwatch.clone(),
+            reset: Mutex::new(Some(ClusterReset { cluster: self.cluster(), shards: plan.shards })),
+            number: NAMESAKE_NUMBER,
+            ..Self::build(plan, self.trace.clone(), "/namesake")
+        })
+    }
+
+    /// Returns the requests of this cluster's nodes that have changed the bucket, oldest first.
+    pub fn store_writes(&self) -> Vec<String> {
+        self.object_store.writes_of(self.number)
+    }
+
+    /// Starts or ends an outage of the object store that affects only this cluster.
+    pub fn set_store_reachable(&self, is_reachable: bool) {
+        self.object_store.set_reachable_from(self.number, is_reachable);
     }
 
     fn build(plan: SimPlan, trace: Arc<Trace>, dir: &str) -> Self {
@@ -496,7 +521,8 @@ impl World {
 
     fn new_incarnation(&self, id: HostId, incarnation: u64, clock: &Arc<SimClock>) -> NodeIncarnation {
         let token = CancellationToken::new();
-        let object_store = self.object_store.connect(id, token.clone());
+        let object_store =
+            self.object_store.connect(Sender { cluster: self.number, host: id }, token.clone());
         let env = Environment {
             clock: clock.clone(),
             random: Arc::new(self.rng.fork("node", id).fork("life", incarnation)),
@@ -544,14 +570,15 @@ impl World {
     /// Returns the options with which a host's node starts.
     pub fn node_options(&self, id: HostId) -> NodeOptions {
         let controllers = (1..=self.plan.controllers).chain(*self.added_controller.lock());
+        let is_forwarded = (1..NAMESAKE_NUMBER).contains(&self.number);
         NodeOptions {
             node: NodeId(id),
             cluster: self.cluster(),
             dir: self.host(id).dir.clone(),
             listen: address(id).parse().expect("a node's address is a valid socket address"),
-            advertise: (self.number > 0).then(|| forwarded_address(id, self.number)),
+            advertise: is_forwarded.then(|| forwarded_address(id, self.number)),
             peer_listen: None,
-            peer_advertise: (self.number > 0).then(|| peer_address(id)),
+            peer_advertise: is_forwarded.then(|| peer_address(id)),
             http: None,
             redis: None,
             redis_advertise: None,

@@ -7,6 +7,7 @@ use http::{Method, Request};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::{POLL_INTERVAL, PREFIX};
+use crate::objstore::Sender;
 use crate::plan::FaultClass;
 use crate::world::World;
 
@@ -48,7 +49,7 @@ async fn delay_commit(world: &World, deadline: Instant) {
             sleep(POLL_INTERVAL).await;
         }
         world.count("late_commits", 1);
-        store.handle(node, request).await
+        store.handle(Sender { cluster: 0, host: node }, request).await
     };
     drop(timeout_at(deadline.min(Instant::now() + PAUSE_DURATION_MAX), deliver).await);
     world.resume(node);

@@ -1,4 +1,4 @@
-//! The record of every point and base that was ever in the bucket, and the checks on it.
+//! The record of every point and base that the source has ever written, and the checks on it.
 //!
 //! * After every change of the bucket, each base has its dump and all later points of its chain, as they were
 //!   first written. Once there is a base, there always is one.
@@ -6,7 +6,7 @@
 //! * All bases of a chain lead to the same keys and sessions at each point.
 //! * Each point becomes a dump for the history checkers. They call point 12 of chain 3 migration 3000012.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -61,15 +61,18 @@ pub(crate) struct ChainLog {
     bases: BTreeMap<String, LoggedBase>,
     /// The keys of all manifests, in the order in which they were written.
     manifests: Vec<String>,
+    /// The keys that have appeared by the write of another cluster, such as the source's successor.
+    foreign_keys: BTreeSet<String>,
     has_failed: bool,
     /// In a run with a cutover, a time at which the source was fenced and no client had left it yet.
     pub(crate) fenced_ns: Option<u64>,
 }
 
 impl ChainLog {
-    /// Records the new points and bases in `bucket`, and checks it. Reports only the first violation.
-    pub(super) fn observe(&mut self, world: &World, bucket: &Bucket) {
-        let result = self.add_objects(world, bucket).and_then(|()| self.check_bucket(bucket));
+    /// Checks `bucket` after a change, and records its new points and bases if the source has made that
+    /// change. Reports only the first violation.
+    pub(super) fn observe(&mut self, world: &World, bucket: &Bucket, is_by_source: bool) {
+        let result = self.add_objects(world, bucket, is_by_source).and_then(|()| self.check_bucket(bucket));
         if let Err(error) = result
             && !std::mem::replace(&mut self.has_failed, true)
         {
@@ -77,13 +80,20 @@ impl ChainLog {
         }
     }
 
-    fn add_objects(&mut self, world: &World, bucket: &Bucket) -> anyhow::Result<()> {
+    fn add_objects(&mut self, world: &World, bucket: &Bucket, is_by_source: bool) -> anyhow::Result<()> {
         for key in bucket.objects.keys().filter(|key| key.ends_with(".json")) {
+            if self.foreign_keys.contains(key) || self.objects.contains_key(key) {
+                continue;
+            }
+            if !is_by_source && !self.manifests.contains(key) {
+                self.foreign_keys.insert(key.clone());
+                continue;
+            }
             if key.ends_with(MANIFEST_NAME) && !self.manifests.contains(key) {
                 self.manifests.push(key.clone());
             }
             let name = key.strip_prefix(PREFIX).unwrap_or_default();
-            if !name.starts_with(CONTINUOUS_PREFIX) || self.objects.contains_key(key) {
+            if !name.starts_with(CONTINUOUS_PREFIX) {
                 continue;
             }
             let bytes = self.read(bucket, key)?;

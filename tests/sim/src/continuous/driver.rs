@@ -57,8 +57,9 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Returns the point that the target has published. Call it when the faults begin.
-    pub async fn open_target(&self, scenario: Scenario) -> Result<PointId, RunError> {
+    /// Returns the point that the target has published, or `None` if it stays a standby. Call it when the
+    /// faults begin.
+    pub async fn open_target(&self, scenario: Scenario) -> Result<Option<PointId>, RunError> {
         let faults = self.source.world.plan.fault_duration;
         let start = Instant::now() + self.rng.duration(faults / 3..faults);
         let commands = async {
@@ -66,17 +67,43 @@ impl<'a> Driver<'a> {
                 Scenario::Restore => Box::pin(self.restore(start)).await,
                 Scenario::Promote => Box::pin(self.promote(start)).await,
                 Scenario::Cutover => Box::pin(self.cut_over(start)).await?,
+                Scenario::Impostor => {
+                    Box::pin(self.follow(start)).await;
+                    return Ok(None);
+                }
             }
             let standby = self.published().await;
             self.source.world.count("standby_reloads", u64::from(standby.reload_config > 0));
-            Ok((standby.base.chain, standby.point))
+            Ok(Some((standby.base.chain, standby.point)))
         };
-        timeout(faults + TIME_LIMIT, commands).await.map_err(|_| {
-            let failure = self.last_failure.borrow();
-            let backups = controller_state(&self.source.world).0;
-            let record = self.record();
-            RunError::new("liveness", format!("the target did not open: {failure}; {record:?}; {backups:?}"))
-        })?
+        timeout(faults + TIME_LIMIT, commands).await.map_err(|_| self.timeout_error())?
+    }
+
+    /// Repeats `request` until it succeeds, and returns the point that the target has published.
+    pub async fn open_with(&self, request: RunRequest) -> Result<PointId, RunError> {
+        let commands = async {
+            while !self.request(request.clone()).await {}
+            self.published().await
+        };
+        let standby = timeout(TIME_LIMIT, Box::pin(commands)).await.map_err(|_| self.timeout_error())?;
+        Ok((standby.base.chain, standby.point))
+    }
+
+    fn timeout_error(&self) -> RunError {
+        let failure = self.last_failure.borrow();
+        let backups = controller_state(&self.source.world).0;
+        let record = self.record();
+        RunError::new("liveness", format!("the target did not open: {failure}; {record:?}; {backups:?}"))
+    }
+
+    /// Returns the point that the target holds, if it is or was a standby.
+    pub fn held_point(&self) -> Option<PointId> {
+        self.record().standby.map(|standby| (standby.base.chain, standby.point))
+    }
+
+    /// Returns whether the standby reports that it cannot follow the backup.
+    pub fn is_failing(&self) -> bool {
+        self.record().standby.is_some_and(|standby| standby.failure.is_some())
     }
 
     async fn restore(&self, start: Instant) {
@@ -144,7 +171,7 @@ impl<'a> Driver<'a> {
         self.follow(start).await;
         let force = self.rng.permille(700);
         self.wait_for_standby_step().await;
-        let held = self.record().standby.map(|standby| (standby.base.chain, standby.point));
+        let held = self.held_point();
         let oldest = if force { held } else { newest_point(world) };
         let mut request = RunRequest { promote: true, force, ..RunRequest::default() };
         if force && self.rng.permille(500) {

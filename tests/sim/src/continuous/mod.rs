@@ -8,8 +8,11 @@
 //! The driver opens the target in one of three ways, beginning while the faults last. After a restore or
 //! a promotion, the target must hold exactly the keys of its point. After a cutover, the clients go on in the
 //! target by themselves (`followed`), the source must accept no write, and the source's last writes must
-//! have no effect when sent to the target.
+//! have no effect when sent to the target, which must go on with the backups.
 //! Otherwise the healed source must add points, and must stop archiving when its schedule is removed.
+//!
+//! In a fourth scenario, the target stays a standby until the source is lost, while a cluster with the
+//! source's id tries to write to the same prefix (`impostor`).
 //!
 //! Not covered: encryption, clock resets, recoveries, and a cutover's refusal of conflicting users.
 
@@ -17,6 +20,7 @@ mod archiver_faults;
 pub(crate) mod chain_log;
 mod driver;
 pub(crate) mod followed;
+mod impostor;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,10 +33,12 @@ use flotilla_types::GroupId;
 use flotilla_workload::{
     AdminWorkload, HistorySink as _, TxnWorkload, Workload, WorkloadContext, WorkloadOptions, final_reads,
 };
+use futures::future::OptionFuture;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::chain_log::PointId;
 use self::driver::Driver;
+use self::impostor::Impostor;
 use crate::migration_workload::{MigrationWorkload, unlimited_options, url};
 use crate::plan::SimPlan;
 use crate::queues::{self, Queues};
@@ -61,13 +67,17 @@ pub enum Scenario {
     Promote,
     /// It follows the backup as a standby, and the source is cut over to it.
     Cutover,
+    /// It follows the backup as a standby, and is promoted after the source is lost. Meanwhile, a cluster
+    /// with the source's id tries to write to the backup, and at last takes it over.
+    Impostor,
 }
 
 impl Scenario {
-    /// Returns a scenario for one seed in ten.
+    /// Returns a scenario for one seed in eight.
     pub(crate) fn draw(seed: u64) -> Option<Self> {
         let index = Rng::new(seed).fork("continuous backup", 0).index(40);
-        [Self::Restore, Self::Promote, Self::Cutover, Self::Cutover].get(index).copied()
+        let impostor = Rng::new(seed).fork("namesake", 0).permille(28).then_some(Self::Impostor);
+        [Self::Restore, Self::Promote, Self::Cutover, Self::Cutover].get(index).copied().or(impostor)
     }
 }
 
@@ -85,7 +95,16 @@ pub(crate) async fn run(
     scenario: Scenario,
 ) -> Result<u64, RunError> {
     let observer = world.clone();
-    world.object_store.on_change(move |bucket| observer.chains.lock().observe(&observer, bucket));
+    world
+        .object_store
+        .on_change(move |bucket, cluster| observer.chains.lock().observe(&observer, bucket, cluster == 0));
+    if world.plan.forbids_deletion {
+        world.object_store.forbid_deletion();
+    }
+    let impostor = match scenario {
+        Scenario::Impostor => Some(Box::pin(Impostor::start(world)).await?),
+        _ => None,
+    };
     let target = world.second_cluster(target_plan(&world.plan));
     let _tasks = run::spawn_background_tasks(&target);
     let phases = async {
@@ -93,23 +112,30 @@ pub(crate) async fn run(
         // The operator's client does not follow the cutover.
         let source = Cluster { world: world.clone(), client: client.admin().client().clone() };
         let client = Box::pin(run::bootstrap(&target, &target.workload_context(), usize::MAX)).await?;
-        Box::pin(run_phases(&source, &Cluster { world: target.clone(), client }, context, scenario)).await
+        let target = Cluster { world: target.clone(), client };
+        Box::pin(run_phases(&source, &target, impostor.as_ref(), context, scenario)).await
     };
     let result = Box::pin(phases).await;
-    for line in target.history.take() {
+    merge_history(world, &target, "target");
+    impostor.iter().for_each(|impostor| merge_history(world, impostor.world(), "impostor"));
+    world.count("writes_retried_after_cutover", target.counts().get("late_writes").copied().unwrap_or(0));
+    result
+}
+
+/// Adds the violations and events of `other`, which is called `name`, to the history of `world`.
+fn merge_history(world: &World, other: &World, name: &str) {
+    for line in other.history.take() {
         match line {
             HistoryLine::Violation(it) => {
-                world.report_violation(Violation { message: format!("in the target: {}", it.message), ..it });
+                world.report_violation(Violation { message: format!("in the {name}: {}", it.message), ..it });
             }
             HistoryLine::Event(it) => {
-                world.history.put(HistoryLine::Event(Event { name: format!("target_{}", it.name), ..it }));
+                world.history.put(HistoryLine::Event(Event { name: format!("{name}_{}", it.name), ..it }));
             }
-            HistoryLine::Fault(_) => world.count("target_faults", 1),
+            HistoryLine::Fault(_) => world.count(&format!("{name}_faults"), 1),
             _ => {}
         }
     }
-    world.count("writes_retried_after_cutover", target.counts().get("late_writes").copied().unwrap_or(0));
-    result
 }
 
 fn target_plan(source: &SimPlan) -> SimPlan {
@@ -143,6 +169,7 @@ fn random_schedule(rng: &Rng) -> BackupSchedule {
 async fn run_phases(
     source: &Cluster,
     target: &Cluster,
+    impostor: Option<&Impostor>,
     context: &WorkloadContext,
     scenario: Scenario,
 ) -> Result<u64, RunError> {
@@ -157,8 +184,9 @@ async fn run_phases(
     let users = UserWorkload::start(world, &source.client);
     let mut queues = Box::pin(Queues::create(world)).await?;
     let schedule = random_schedule(&rng);
-    // Under heavy faults no dump succeeds, so most runs take their first base before them.
-    if rng.permille(800) {
+    // Under heavy faults no dump succeeds, so most runs take their first base before them. An impostor
+    // that came first would be the rightful writer.
+    if rng.permille(800) || impostor.is_some() {
         set_schedule(world, &rng, Some(BackupSchedule { backlog_bytes: 0, ..schedule.clone() })).await?;
         wait_until(world, "the first base", || newest_point(world).is_some()).await?;
     }
@@ -167,10 +195,12 @@ async fn run_phases(
     let admins = AdminWorkload::start(run::admin_options(plan), context);
     let faults = async {
         let deadline = Instant::now() + plan.fault_duration;
+        let interference = OptionFuture::from(impostor.map(|it| Box::pin(it.interfere_until(deadline))));
         tokio::join!(
             nemesis::run(world.clone(), deadline),
             nemesis::run(target.world.clone(), deadline),
-            archiver_faults::inject(world, deadline)
+            archiver_faults::inject(world, deadline),
+            interference
         );
         run_status::enter_phase("healing");
         heal(world);
@@ -187,10 +217,10 @@ async fn run_phases(
     let driver = Driver::new(source, target);
     let (healed_ns, point) = tokio::join!(Box::pin(faults), Box::pin(driver.open_target(scenario)));
     let outcome = async {
-        let point = point?;
+        let Some(point) = point? else { return Box::pin(users.finish()).await.and(healed_ns) };
         match scenario {
             Scenario::Cutover => Box::pin(replay_writes(world, target, point)).await,
-            Scenario::Restore | Scenario::Promote => Box::pin(compare_target(world, target, point)).await?,
+            _ => Box::pin(compare_target(world, target, point)).await?,
         }
         Box::pin(users.check_target(&target.world, &target.client, scenario)).await?;
         if scenario != Scenario::Cutover {
@@ -206,15 +236,38 @@ async fn run_phases(
     let healed_ns = outcome?;
 
     run_status::enter_phase("convergence");
+    if scenario == Scenario::Cutover {
+        Box::pin(end_successor_backup(world, &target.world, &rng)).await?;
+    }
     Box::pin(wait_for_convergence(world, &source.client)).await?;
-    Box::pin(wait_for_convergence(&target.world, &target.client)).await?;
-    world.count("pages_restored", Box::pin(queues::check_restored(&target.world)).await?);
-    Box::pin(run::write_to_every_shard(&target.world, &target.client)).await?;
+    if impostor.is_none() {
+        Box::pin(check_serves(world, target)).await?;
+    }
     let read = final_reads(context, run::FIRST_READER_CLIENT, stats.keys, TIME_LIMIT).await;
     read.map_err(|error| RunError::new("liveness", error))?;
     Box::pin(txns.finish(TIME_LIMIT)).await.map_err(|reason| RunError::new("liveness", reason))?;
     Box::pin(queues.finish(if scenario == Scenario::Cutover { &target.world } else { world })).await?;
+    if let Some(impostor) = impostor {
+        Box::pin(impostor.outlive_source(&driver, target)).await?;
+        Box::pin(check_serves(world, target)).await?;
+    }
     Ok(healed_ns)
+}
+
+/// Checks that the open target converges, has whole collections and accepts writes.
+async fn check_serves(source: &World, target: &Cluster) -> Result<(), RunError> {
+    Box::pin(wait_for_convergence(&target.world, &target.client)).await?;
+    source.count("pages_restored", Box::pin(queues::check_restored(&target.world)).await?);
+    Box::pin(run::write_to_every_shard(&target.world, &target.client)).await
+}
+
+/// Checks that the target of a cutover continues the backups or reports that it has none, and then ends them.
+async fn end_successor_backup(source: &World, target: &Arc<World>, rng: &Rng) -> Result<(), RunError> {
+    let has_base = || controller_state(target).0.chain.is_some_and(|chain| chain.base != 0);
+    let is_settled = || has_base() || controller_state(target).0.unscheduled_since_ms != 0;
+    wait_until(target, "the first base after the cutover", is_settled).await?;
+    source.count("successors_backed_up", u64::from(has_base()));
+    set_schedule(target, rng, None).await
 }
 
 /// Checks that the target holds exactly `point`.
@@ -243,11 +296,7 @@ async fn replay_writes(source: &World, target: &Cluster, point: PointId) {
 
 /// Checks that the source still adds points, and that it stops archiving without its schedule.
 async fn end_backup(world: &Arc<World>, rng: &Rng) -> Result<(), RunError> {
-    // The first of them may be from an earlier cut.
-    for _ in 0..2 {
-        let before = newest_point(world);
-        wait_until(world, "a further point", || newest_point(world) > before).await?;
-    }
+    wait_for_points(world).await?;
     set_schedule(world, rng, None).await?;
     let is_archiving = |node: &flotilla_node::Node| {
         let mut groups = world.plan.groups.iter().filter_map(|it| node.replicas().shard_group(GroupId(it.0)));
@@ -255,6 +304,16 @@ async fn end_backup(world: &Arc<World>, rng: &Rng) -> Result<(), RunError> {
     };
     let has_stopped = || world.hosts().all(|(_, host)| host.with_node(is_archiving) == Some(false));
     wait_until(world, "the end of archiving", has_stopped).await
+}
+
+/// Waits for a point that has every write so far.
+async fn wait_for_points(world: &World) -> Result<(), RunError> {
+    // The first of them may be from an earlier cut.
+    for _ in 0..2 {
+        let before = newest_point(world);
+        wait_until(world, "a further point", || newest_point(world) > before).await?;
+    }
+    Ok(())
 }
 
 fn newest_point(world: &World) -> Option<PointId> {

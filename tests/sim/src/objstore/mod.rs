@@ -1,7 +1,7 @@
 //! The simulated object store: one S3 bucket, shared by all nodes.
 //!
 //! ```text
-//!   node's S3 client --> SimObjectStore::connect(host) --> s3::Bucket: objects and uploads in memory
+//!   node's S3 client --> SimObjectStore::connect(node) --> s3::Bucket: objects and uploads in memory
 //!                    <-- latency, loss, errors and wrong ETags, according to ObjectStoreFaults --
 //! ```
 //!
@@ -12,7 +12,7 @@
 //! Not modelled: bandwidth, signature verification, eventually consistent listings, and corruption of stored
 //! objects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_env::net::ObjectStoreService;
 use flotilla_test_support::s3::{self, Bucket};
-use http::{Request, Response, StatusCode};
+use http::{Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -48,6 +48,17 @@ pub struct ObjectStoreFaults {
     pub unavailable: bool,
 }
 
+/// The node that sends a request.
+#[derive(Clone, Copy)]
+pub(crate) struct Sender {
+    /// The number of its cluster, which is 0 for the first. Clusters may have equal ids.
+    pub cluster: u16,
+    pub host: HostId,
+}
+
+/// Gets the bucket, and the number of the cluster that may have changed it.
+type Observer = Box<dyn Fn(&Bucket, u16) + Send>;
+
 /// An in-memory S3 server with fault injection.
 pub struct SimObjectStore {
     rng: Rng,
@@ -55,7 +66,7 @@ pub struct SimObjectStore {
     state: Mutex<StoreState>,
 }
 
-/// Takes the next request that it selects, with its sender, before the store has seen it.
+/// Takes the first cluster's next request that it selects, with its host, before the store has seen it.
 struct Interceptor {
     selects: fn(&Request<Bytes>) -> bool,
     taken: oneshot::Sender<(HostId, Request<Bytes>)>,
@@ -63,10 +74,38 @@ struct Interceptor {
 
 struct StoreState {
     bucket: Bucket,
-    on_change: Box<dyn Fn(&Bucket) + Send>,
+    on_change: Observer,
+    /// The requests other than reads that have succeeded, by the number of their cluster.
+    writes: BTreeMap<u16, Vec<String>>,
+    /// The numbers of the clusters whose connections are refused.
+    unreachable_from: BTreeSet<u16>,
+    forbids_deletion: bool,
     interceptor: Option<Interceptor>,
     faults: ObjectStoreFaults,
     counts: BTreeMap<&'static str, u64>,
+}
+
+impl StoreState {
+    fn refuses(&self, cluster: u16) -> bool {
+        self.faults.unavailable || self.unreachable_from.contains(&cluster)
+    }
+
+    fn execute(&mut self, cluster: u16, request: Request<Bytes>, request_line: &str) -> Response<Bytes> {
+        if request.method().is_safe() {
+            return self.bucket.handle(request);
+        }
+        if self.forbids_deletion && request.method() == Method::DELETE && !request_line.contains("uploadId=")
+        {
+            *self.counts.entry("store_deletions_denied").or_default() += 1;
+            return s3::error(StatusCode::FORBIDDEN, "AccessDenied");
+        }
+        let response = self.bucket.handle(request);
+        if response.status().is_success() {
+            self.writes.entry(cluster).or_default().push(request_line.to_owned());
+        }
+        (self.on_change)(&self.bucket, cluster);
+        response
+    }
 }
 
 impl SimObjectStore {
@@ -74,7 +113,10 @@ impl SimObjectStore {
     pub fn new(rng: Rng, trace: Arc<Trace>) -> Arc<Self> {
         let state = StoreState {
             bucket: Bucket::default(),
-            on_change: Box::new(|_| ()),
+            on_change: Box::new(|_, _| ()),
+            writes: BTreeMap::new(),
+            unreachable_from: BTreeSet::new(),
+            forbids_deletion: false,
             interceptor: None,
             faults: ObjectStoreFaults::default(),
             counts: BTreeMap::new(),
@@ -83,7 +125,7 @@ impl SimObjectStore {
     }
 
     /// Calls `observer` after each request that may have changed the bucket. It must not use the store.
-    pub fn on_change(&self, observer: impl Fn(&Bucket) + Send + 'static) {
+    pub fn on_change(&self, observer: impl Fn(&Bucket, u16) + Send + 'static) {
         self.state.lock().on_change = Box::new(observer);
     }
 
@@ -102,6 +144,24 @@ impl SimObjectStore {
     /// Starts or ends an outage.
     pub fn set_unavailable(&self, unavailable: bool) {
         self.state.lock().faults.unavailable = unavailable;
+    }
+
+    pub(crate) fn set_reachable_from(&self, cluster: u16, is_reachable: bool) {
+        let clusters = &mut self.state.lock().unreachable_from;
+        if is_reachable {
+            clusters.remove(&cluster);
+        } else {
+            clusters.insert(cluster);
+        }
+    }
+
+    pub(crate) fn writes_of(&self, cluster: u16) -> Vec<String> {
+        self.state.lock().writes.get(&cluster).cloned().unwrap_or_default()
+    }
+
+    /// Denies every deletion of an object from now on. Uploads can still be aborted.
+    pub fn forbid_deletion(&self) {
+        self.state.lock().forbids_deletion = true;
     }
 
     /// Makes the nodes' listings of incomplete uploads empty. [`Self::keys`] still returns the uploads.
@@ -135,7 +195,7 @@ impl SimObjectStore {
     }
 
     /// Returns a connection for one node incarnation. Its requests fail once `alive` is cancelled.
-    pub fn connect(self: &Arc<Self>, host: HostId, alive: CancellationToken) -> ObjectStoreService {
+    pub(crate) fn connect(self: &Arc<Self>, sender: Sender, alive: CancellationToken) -> ObjectStoreService {
         let store = self.clone();
         BoxCloneSyncService::new(tower::service_fn(move |request| {
             let store = store.clone();
@@ -144,22 +204,27 @@ impl SimObjectStore {
                 tokio::select! {
                     biased;
                     () = alive.cancelled() => Err(io::Error::from(io::ErrorKind::ConnectionAborted)),
-                    response = store.handle(host, request) => response,
+                    response = store.handle(sender, request) => response,
                 }
             }
         }))
     }
 
-    /// Delivers a request of `host`, subject to the active faults.
-    pub(crate) async fn handle(&self, host: HostId, request: Request<Bytes>) -> io::Result<Response<Bytes>> {
-        let interceptor = self.state.lock().interceptor.take_if(|it| (it.selects)(&request));
+    /// Delivers a request, subject to the active faults.
+    pub(crate) async fn handle(
+        &self,
+        sender: Sender,
+        request: Request<Bytes>,
+    ) -> io::Result<Response<Bytes>> {
+        let Sender { cluster, host } = sender;
+        let interceptor = self.state.lock().interceptor.take_if(|it| cluster == 0 && (it.selects)(&request));
         if let Some(interceptor) = interceptor.filter(|it| !it.taken.is_closed()) {
             drop(interceptor.taken.send((host, request)));
             return self.drop_connection("store_intercepted").await;
         }
         let faults = self.state.lock().faults.clone();
         sleep(self.rng.millis(0, faults.latency_ms_max) + self.rng.micros(100, 2_000)).await;
-        if self.state.lock().faults.unavailable {
+        if self.state.lock().refuses(cluster) {
             self.count("store_refused");
             return Err(io::Error::from(io::ErrorKind::ConnectionRefused));
         }
@@ -171,12 +236,7 @@ impl SimObjectStore {
             return Ok(self.server_error());
         }
         let request_line = format!("{} {}", request.method(), s3::display_uri(request.uri()));
-        let is_read = request.method().is_safe();
-        let mut response = self.state.lock().bucket.handle(request);
-        if !is_read {
-            let state = self.state.lock();
-            (state.on_change)(&state.bucket);
-        }
+        let mut response = self.state.lock().execute(cluster, request, &request_line);
         let status = response.status().as_u16();
         self.trace.record(&("store", host, &request_line, status, response.body().len()));
         sleep(self.rng.millis(0, faults.latency_ms_max)).await;

@@ -2,8 +2,10 @@
 
 mod damage;
 mod following;
+mod handover;
 pub mod scripted;
 mod unattended;
+mod writers;
 
 use crate::{assert_seeds_reach, run_seed};
 
@@ -33,7 +35,7 @@ fn interrupted_cutover_loses_no_write_and_applies_retries_once() {
 fn clients_and_watchers_follow_a_cutover_under_crashes() {
     let flags = format!("--continuous cutover --classes crash --with crash {SMALL}");
     let flags = flags.replace("--watchers 0", "--watchers 4");
-    assert_seeds_reach(1..=2, &flags, &["operations_followed", "watchers_followed"]);
+    assert_seeds_reach(1..=2, &flags, &["operations_followed", "watchers_followed", "successors_backed_up"]);
 }
 
 #[test]
@@ -52,4 +54,27 @@ fn delayed_cut_is_consistent_only_because_its_rounds_are_compared() {
 fn cutover_keeps_every_change_of_the_users() {
     let flags = format!("--continuous cutover --users --no-faults {SMALL}");
     assert_seeds_reach(1..=1, &flags, &["cutovers", "users_restored"]);
+}
+
+#[test]
+fn impostor_changes_nothing_and_its_takeover_destroys_nothing() {
+    let flags = format!("--continuous impostor --classes crash,store --with crash,store {SMALL}");
+    assert_seeds_reach(
+        1..=2,
+        &flags,
+        &["impostors_refused", "impostor_faults", "prefixes_taken_over", "moves"],
+    );
+}
+
+#[test]
+fn impostor_is_detected_if_a_backup_knows_its_writer_only_by_id() {
+    let flags = format!("--seed 1 --continuous impostor --no-faults {SMALL} --mutant writer-known-by-id");
+    let violations = format!("{:?}", run_seed(&flags).violations);
+    assert!(violations.contains("the impostor has written"), "{violations}");
+}
+
+#[test]
+fn bucket_that_forbids_deletion_holds_a_continuous_backup() {
+    let flags = format!("--continuous restore --forbids-deletion --classes crash --with crash {SMALL}");
+    assert_seeds_reach(1..=1, &flags, &["points_restored", "store_deletions_denied"]);
 }

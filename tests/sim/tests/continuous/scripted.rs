@@ -30,7 +30,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    async fn start(world: Arc<World>) -> Self {
+    pub async fn start(world: Arc<World>) -> Self {
         let client = start_cluster(&world).await;
         converge(&world, &client).await;
         Self { world, client }

@@ -20,7 +20,7 @@ mod scale;
 fn hundred_seeds_pass_and_cover_every_common_event() {
     let results = assert_passes(&seed_runner(101..=200));
     assert!(results.checks_coverage(), "the batch is too small for the coverage check");
-    for name in ["points_checked", "bases_deleted", "chains_broken", "cutovers"] {
+    for name in ["points_checked", "bases_deleted", "chains_broken", "cutovers", "prefixes_taken_over"] {
         assert!(results.counts.get(name) > Some(&0), "no seed reached {name}");
     }
 }

@@ -30,8 +30,13 @@ fn assert_seeds_reach(seeds: std::ops::RangeInclusive<u64>, flags: &str, names: 
 fn confirmed_access_changes_hold_under_faults_and_survive_a_restore() {
     let flags =
         "--with crash,partition,disk,corruption,wipe --migrates true --restores true --faults-ms 10000";
-    let names =
-        ["revoked_tokens_probed", "valid_tokens_probed", "access_changes_unconfirmed", "users_restored"];
+    let names = [
+        "revoked_tokens_probed",
+        "valid_tokens_probed",
+        "access_changes_unconfirmed",
+        "users_restored",
+        "certificate_cutoffs_checked",
+    ];
     assert_seeds_reach(1..=3, flags, &names);
 }
 
