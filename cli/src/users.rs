@@ -47,7 +47,7 @@ enum UserCommand {
     },
     /// List the users, the ids of their tokens, and the revoked certificates
     List,
-    /// Delete a user and its tokens
+    /// Delete a user and its tokens. Its certificates are refused for good, also if the name is used again
     Delete(UserName),
     /// Refuse a user's tokens and certificates until it is enabled again
     Disable(UserName),
@@ -186,23 +186,22 @@ pub async fn run_user(global: &GlobalArgs, args: UserArgs) -> Result<()> {
         UserCommand::List => return list_users(global, &users::access_rules(&admin(global).await?).await?),
         UserCommand::Add { name, roles, no_token: false } => {
             let roles: Vec<&str> = roles.iter().map(String::as_str).collect();
-            let (token, update) = users::add_user(&admin(global).await?, &name, &roles).await?;
-            return report_token(global, &token, &update, &added_user(&name));
+            let admin = admin(global).await?;
+            let (token, update) = users::add_user(&admin, &name, &roles).await?;
+            report_token(global, &token, &update, &format!("added user {name}"))?;
+            report_certificates(global, &admin, &name).await;
+            return Ok(());
         }
         UserCommand::AddToken(UserName { name }) => {
             let (token, update) = users::add_token(&admin(global).await?, &name).await?;
             return report_token(global, &token, &update, &format!("added a token to user {name}"));
         }
         UserCommand::Add { name, roles, no_token: true } => {
-            let done = added_user(&name);
-            (Change::AddUser(NewUser { name, roles, token_hash: Vec::new() }), done)
+            let change = Change::AddUser(NewUser { name: name.clone(), roles, token_hash: Vec::new() });
+            return add_or_delete(global, change, &name, "added").await;
         }
         UserCommand::Delete(UserName { name }) => {
-            let done = format!(
-                "deleted user {name}; before you use the name again, revoke its certificates with flotilla \
-                 user revoke-cert"
-            );
-            (Change::DeleteUser(name), done)
+            return add_or_delete(global, Change::DeleteUser(name.clone()), &name, "deleted").await;
         }
         UserCommand::Disable(UserName { name }) => {
             (Change::DisableUser(name.clone()), format!("user {name} is disabled"))
@@ -240,8 +239,35 @@ pub async fn run_user(global: &GlobalArgs, args: UserArgs) -> Result<()> {
     apply(global, change, &done).await
 }
 
-fn added_user(name: &str) -> String {
-    format!("added user {name}; any certificate that the CA has issued for that name is accepted")
+async fn add_or_delete(global: &GlobalArgs, change: Change, name: &str, verb: &str) -> Result<()> {
+    let admin = admin(global).await?;
+    report_change(global, &users::change_access(&admin, change).await?, &format!("{verb} user {name}"))?;
+    report_certificates(global, &admin, name).await;
+    Ok(())
+}
+
+/// Says which certificates count for `name`, whose user was just added or deleted. The change has succeeded,
+/// so a failure to find out is no error.
+async fn report_certificates(global: &GlobalArgs, admin: &Admin, name: &str) {
+    if global.json {
+        return;
+    }
+    let Ok(AccessReport { rules, status }) = users::access_rules(admin).await else { return };
+    let text = match (rules.user(name), rules.certificate_cutoff_ms(name)) {
+        _ if !status.enforced => return,
+        (Some(_), 0) => "any certificate that the CA has issued for that name is accepted".to_owned(),
+        (Some(_), cutoff_ms) => {
+            format!(
+                "only certificates that are issued for that name after {} are accepted",
+                format_time(cutoff_ms)
+            )
+        }
+        (None, 0) => "the upgrade is not finalized, so revoke the user's certificates with flotilla user \
+                      revoke-cert before you use the name again"
+            .to_owned(),
+        (None, _) => "its certificates are refused for good, also if you use the name again".to_owned(),
+    };
+    output::stderr_line(text);
 }
 
 /// Runs `flotilla role`.
@@ -280,13 +306,16 @@ fn warn_of_wildcards(role: &Role) {
 }
 
 async fn apply(global: &GlobalArgs, change: Change, done: &str) -> Result<()> {
-    let update = users::change_access(&admin(global).await?, change).await?;
+    report_change(global, &users::change_access(&admin(global).await?, change).await?, done)
+}
+
+fn report_change(global: &GlobalArgs, update: &AccessUpdate, done: &str) -> Result<()> {
     if global.json {
-        print_json(&update, [])?;
+        print_json(update, [])?;
     } else {
         output::stderr_line(done);
     }
-    warn(&update);
+    warn(update);
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use flotilla_env::tls::{CA_FILE, Subject};
+use flotilla_env::tls::{BACKDATING, CA_FILE, Subject, new_serial};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose, SerialNumber,
@@ -21,8 +21,6 @@ use x509_parser::pem::parse_x509_pem;
 use crate::exit;
 use crate::output::{self, Existing};
 
-/// How far in the past the validity of a certificate starts, for hosts whose clocks are behind.
-const BACKDATING: Duration = Duration::from_secs(24 * 3600);
 const KEY_MODE: u32 = 0o600;
 const CERT_MODE: u32 = 0o644;
 const PEM_END: &str = "-----END CERTIFICATE-----";
@@ -181,10 +179,9 @@ fn params(common_name: &str, hosts: &[String], lifetime: Duration) -> Result<Cer
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
-    // The top bits make the number positive and give it a fixed length, so that all tools print it alike.
-    let serial = (rand::random::<u128>() >> 2) | (1 << 126);
-    params.serial_number = Some(SerialNumber::from_slice(&serial.to_be_bytes()));
     let now = OffsetDateTime::now_utc();
+    let now_ms = u64::try_from(now.unix_timestamp_nanos() / 1_000_000).context("the clock is before 1970")?;
+    params.serial_number = Some(SerialNumber::from_slice(&new_serial(rand::random(), now_ms)));
     params.not_before = now - BACKDATING;
     params.not_after = now + lifetime;
     Ok(params)

@@ -1,12 +1,43 @@
 //! Whom a certificate identifies.
 
 use std::fmt;
+use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
 
 /// The start of the common name of a node's certificate. A user's name cannot contain a colon.
 const NODE_PREFIX: &str = "node:";
+
+/// How long before its issue the validity of a certificate of `flotilla cert` starts, for hosts whose clocks
+/// are behind.
+pub const BACKDATING: Duration = Duration::from_secs(24 * 3600);
+/// The number of bytes at the end of such a certificate's serial number that hold the time of its issue.
+const ISSUE_TIME_BYTES: usize = 6;
+
+/// Returns the serial number for a certificate that is issued at `issued_ms`, in Unix milliseconds, and valid
+/// from [`BACKDATING`] before that.
+///
+/// The top two bits make the number positive and give it a fixed length, so that all tools print it alike.
+/// 78 bits of `random` follow, and then the time, from which [`Certificate::issued_ms`] is read.
+pub fn new_serial(random: u128, issued_ms: u64) -> [u8; 16] {
+    let mut serial = ((random >> 2) | (1 << 126)).to_be_bytes();
+    serial[16 - ISSUE_TIME_BYTES..].copy_from_slice(&issued_ms.to_be_bytes()[8 - ISSUE_TIME_BYTES..]);
+    serial
+}
+
+/// Returns the time in a serial number of [`new_serial`], or else the start of the validity, which is in Unix
+/// seconds. A random number agrees with that start by a chance of less than one in 10^11.
+fn issued_ms(serial: &[u8], not_before: i64) -> u64 {
+    let not_before = u64::try_from(not_before).unwrap_or(0);
+    let time = &serial[serial.len().saturating_sub(ISSUE_TIME_BYTES)..];
+    let time_ms = time.iter().fold(0, |time_ms, byte| (time_ms << 8) | u64::from(*byte));
+    if serial.len() == 16 && time_ms / 1000 == not_before + BACKDATING.as_secs() {
+        time_ms
+    } else {
+        not_before.saturating_mul(1000)
+    }
+}
 
 /// The holder of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +79,9 @@ pub struct Certificate {
     pub subject: Subject,
     /// The serial number, in lowercase hexadecimal without leading zeros.
     pub serial: String,
+    /// The Unix time in milliseconds at which the certificate was issued. Unless its serial number is from
+    /// [`new_serial`], this is the start of its validity, which most CAs set a little earlier.
+    pub issued_ms: u64,
     /// The Unix time in milliseconds at which the certificate expires.
     pub not_after_ms: u64,
 }
@@ -69,6 +103,7 @@ impl Certificate {
         Ok(Self {
             subject: Subject::from_common_name(name),
             serial: x509.tbs_certificate.serial.to_str_radix(16),
+            issued_ms: issued_ms(x509.raw_serial(), x509.validity().not_before.timestamp()),
             not_after_ms: not_after_ms(&x509),
         })
     }
@@ -117,6 +152,15 @@ fn parse_all<'a>(certificates: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn serial_number_gives_the_time_of_issue_only_if_it_agrees_with_the_validity() {
+        let serial = new_serial(u128::MAX, 1_800_086_400_123);
+        assert_eq!(issued_ms(&serial, 1_800_000_000), 1_800_086_400_123);
+        assert_eq!(issued_ms(&serial, 1_800_000_001), 1_800_000_001_000);
+        assert_eq!(issued_ms(&[1], 1_800_000_000), 1_800_000_000_000);
+        assert_eq!(issued_ms(&[], -1), 0);
+    }
 
     #[test]
     fn only_the_exact_common_name_is_a_node() {

@@ -43,7 +43,7 @@ use tokio::time::Instant;
 
 pub use self::accept::{Accepted, ClientAuth};
 use self::certificate::IssuerExpiry;
-pub use self::certificate::{Certificate, Subject};
+pub use self::certificate::{BACKDATING, Certificate, Subject, new_serial};
 pub use self::dial::Dialer;
 pub use self::failure::{HandshakeFailure, is_tls_failure, mentions_tls_failure, warn};
 pub use self::stream::{Socket, buffered};

@@ -170,7 +170,12 @@ async fn node_cannot_speak_for_a_member_on_another_node() {
         let vote = Some(pb::Vote { term: TERM, member: 2, committed: false });
         let request = pb::VoteRequest { route: route(2, node), vote, pre_vote: true, ..Default::default() };
         let mut request = tonic::Request::new(request);
-        request.extensions_mut().insert(Certificate { subject, serial: Default::default(), not_after_ms: 0 });
+        request.extensions_mut().insert(Certificate {
+            subject,
+            serial: Default::default(),
+            issued_ms: 0,
+            not_after_ms: 0,
+        });
         server.vote(request).await.map(drop).map_err(|status| status.code())
     };
     assert_eq!(as_member_2(Subject::Node(2)).await, Ok(()));

@@ -40,7 +40,7 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn change(&mut self, change: Change) {
+    pub fn change(&mut self, change: Change) {
         let response = self.0.apply(Kind::Access(change.into()));
         assert_eq!(response.code(), Code::Ok, "{}", response.message);
         assert_eq!(response.token, self.rules().revision);
@@ -59,13 +59,13 @@ impl Cluster {
         response.migration
     }
 
-    fn open_restore(&mut self) {
+    pub fn open_restore(&mut self) {
         let step = RestoreStep::Open.into();
         let url = "s3://b/p".to_owned();
         self.job(JobKind::Restore(RestoreAction { restore: 1, step, url, ..RestoreAction::default() }));
     }
 
-    fn recover(&mut self, access: Option<AccessRules>) -> Response {
+    pub fn recover(&mut self, access: Option<AccessRules>) -> Response {
         self.recover_with(Begin { access, ..Begin::default() })
     }
 
@@ -104,12 +104,12 @@ impl Cluster {
     }
 }
 
-fn role(name: &str, grants: &[(Permission, &str)]) -> Role {
+pub fn role(name: &str, grants: &[(Permission, &str)]) -> Role {
     let grants = grants.iter().map(|(permission, prefix)| Grant::new(*permission, *prefix)).collect();
     Role { name: name.to_owned(), grants }
 }
 
-fn add_user(name: &str, roles: &[&str], token: &str) -> Change {
+pub fn add_user(name: &str, roles: &[&str], token: &str) -> Change {
     let roles = roles.iter().map(|role| (*role).to_owned()).collect();
     Change::AddUser(NewUser { name: name.to_owned(), roles, token_hash: hash_token(token).to_vec() })
 }
@@ -272,6 +272,7 @@ fn full_tables_refuse_additions_but_no_revocation() {
         users: names(USERS_MAX - 1).map(|name| User { name, ..User::default() }).collect(),
         roles: names(ROLES_MAX - 1).map(|name| role(&name, &[])).collect(),
         revoked_serials: names(REVOKED_SERIALS_MAX - 1).collect(),
+        ..AccessRules::default()
     };
     cluster.open_restore();
     cluster.change(Change::ImportRules(full));

@@ -11,7 +11,7 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_types::keys::{database_prefix, is_reserved, split_database};
 use flotilla_types::shares::{Account, UNMETERED, account_of};
 use http::header::{AUTHORIZATION, CONNECTION};
-use http::{Extensions, HeaderMap};
+use http::{Extensions, HeaderMap, HeaderValue};
 use tonic::Status;
 
 use crate::auth::credential::{CLIENT_ADDRESS, Credential, ON_BEHALF_OF, ON_BEHALF_OF_NODE};
@@ -331,7 +331,7 @@ impl Caller {
         headers.remove(AUTHORIZATION);
         // hyper drops the headers that `Connection` names, and without the mark the call is the node's own.
         headers.remove(CONNECTION);
-        headers.insert(ON_BEHALF_OF, self.credential().to_header());
+        headers.insert(ON_BEHALF_OF, self.credential_header());
         // The caller may have sent this header itself.
         match self.address.and_then(|address| address.to_string().try_into().ok()) {
             Some(address) => headers.insert(CLIENT_ADDRESS, address),
@@ -344,12 +344,25 @@ impl Caller {
     pub fn delegate_as_node(&self, headers: &mut HeaderMap) {
         self.delegate(headers);
         headers.remove(ON_BEHALF_OF);
-        headers.insert(ON_BEHALF_OF_NODE, self.credential().to_header());
+        headers.insert(ON_BEHALF_OF_NODE, self.credential_header());
     }
 
     /// Returns the credential with which another node can [act for](Access::forwarded) this caller.
     pub fn forwarded_credential(&self) -> String {
-        self.credential().to_header().to_str().unwrap_or_default().to_owned()
+        self.credential_header().to_str().unwrap_or_default().to_owned()
+    }
+
+    /// Encodes the credential for another node. Release 0.2.0 cannot parse a certificate's time of issue, so
+    /// that is left out unless the user has a cutoff, which needs cluster version 3.
+    fn credential_header(&self) -> HeaderValue {
+        let mut credential = self.credential().clone();
+        if let (Some(principal), Credential::Certificate { issued_ms, .. }) =
+            (&self.principal, &mut credential)
+            && !principal.access.0.policy.borrow().has_certificate_cutoff(&principal.name)
+        {
+            *issued_ms = 0;
+        }
+        credential.to_header()
     }
 
     /// Returns whether access control knows the caller only from the word of the node that relayed the call.

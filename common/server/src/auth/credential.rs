@@ -28,7 +28,8 @@ pub(crate) enum Credential {
     /// The hash of a token.
     Token([u8; TOKEN_HASH_BYTES]),
     /// A certificate that TLS has verified. TLS also closes the connection when it expires.
-    Certificate { subject: Subject, serial: String },
+    /// `issued_ms` is 0 if a relay has left it out.
+    Certificate { subject: Subject, serial: String, issued_ms: u64 },
 }
 
 impl Credential {
@@ -41,6 +42,7 @@ impl Credential {
         normalize_serial(&certificate.serial).map_or(Self::Anonymous, |serial| Self::Certificate {
             subject: certificate.subject.clone(),
             serial,
+            issued_ms: certificate.issued_ms,
         })
     }
 
@@ -59,8 +61,13 @@ impl Credential {
         let text = match self {
             Self::Anonymous | Self::Malformed | Self::SimulatedNode => "anonymous".to_owned(),
             Self::Token(hash) => format!("token {}", blake3::Hash::from(*hash).to_hex()),
-            Self::Certificate { subject: Subject::Node(node), serial } => format!("node {serial} {node}"),
-            Self::Certificate { subject: Subject::User(name), serial } => format!("user {serial} {name}"),
+            Self::Certificate { subject: Subject::Node(node), serial, .. } => format!("node {serial} {node}"),
+            Self::Certificate { subject: Subject::User(name), serial, issued_ms: 0 } => {
+                format!("user {serial} {name}")
+            }
+            Self::Certificate { subject: Subject::User(name), serial, issued_ms } => {
+                format!("issued {issued_ms} {serial} {name}")
+            }
         };
         let mut value = HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("anonymous"));
         value.set_sensitive(true);
@@ -70,11 +77,22 @@ impl Credential {
     /// Parses the value of [`ON_BEHALF_OF`]. Whatever is malformed proves nothing.
     pub fn from_header(value: &HeaderValue) -> Self {
         let words: Vec<&str> = value.to_str().unwrap_or_default().splitn(3, ' ').collect();
-        let certificate = |subject, serial: &str| Self::Certificate { subject, serial: serial.to_owned() };
+        let certificate = |subject, serial: &str, issued_ms| Self::Certificate {
+            subject,
+            serial: serial.to_owned(),
+            issued_ms,
+        };
         let parsed = match words[..] {
             ["token", hash] => blake3::Hash::from_hex(hash).ok().map(|hash| Self::Token(hash.into())),
-            ["node", serial, node] => node.parse().ok().map(|node| certificate(Subject::Node(node), serial)),
-            ["user", serial, name] => Some(certificate(Subject::User(name.to_owned()), serial)),
+            ["node", serial, node] => {
+                node.parse().ok().map(|node| certificate(Subject::Node(node), serial, 0))
+            }
+            ["user", serial, name] => Some(certificate(Subject::User(name.to_owned()), serial, 0)),
+            ["issued", issued_ms, rest] => {
+                rest.split_once(' ').zip(issued_ms.parse().ok()).map(|((serial, name), issued_ms)| {
+                    certificate(Subject::User(name.to_owned()), serial, issued_ms)
+                })
+            }
             _ => None,
         };
         parsed.unwrap_or(Self::Anonymous)

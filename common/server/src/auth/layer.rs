@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 use crate::Port;
 use crate::auth::credential::{CLIENT_ADDRESS, Credential, ON_BEHALF_OF, ON_BEHALF_OF_NODE};
 use crate::auth::guarded_body::{BodyKind, guard};
-use crate::auth::policy::forbidden;
+use crate::auth::policy::{cannot_check_token, forbidden};
 use crate::auth::table::{Level, http_level, rpc_level};
 use crate::auth::{Access, Caller, audit};
 use crate::grpc_server::Simulated;
@@ -49,6 +49,11 @@ impl Access {
             return Err(forbidden("a web page must not call a gRPC port; send the request from a server"));
         }
         if !self.0.enforce {
+            // Other schemes are never Flotilla's. They come from a proxy that has checked them itself.
+            let credential = token.as_ref().map(Credential::from_authorization);
+            if level != Level::Public && matches!(credential, Some(Credential::Token(_))) {
+                return Err(cannot_check_token());
+            }
             let caller = if is_node { Caller::open_node(address) } else { Caller::open(address) };
             return Ok((caller, level));
         }

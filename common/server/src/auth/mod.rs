@@ -50,7 +50,7 @@ use tonic::Status;
 
 pub use crate::auth::caller::Caller;
 use crate::auth::credential::Credential;
-use crate::auth::policy::{Policy, Users, unauthenticated};
+use crate::auth::policy::{Policy, Users, cannot_check_token, unauthenticated};
 pub use crate::auth::reflection::client_descriptors;
 pub use crate::auth::table::Level;
 
@@ -73,7 +73,8 @@ pub enum Login<'a> {
 pub enum Enforcement {
     /// Callers need credentials and roles.
     On,
-    /// Every caller is an admin.
+    /// Every caller is an admin. One that sends a token or names a user is refused, because it relies on a
+    /// check that does not happen.
     Off,
 }
 
@@ -188,11 +189,15 @@ impl Access {
     ///
     /// # Errors
     /// Returns `UNAUTHENTICATED` if the credential belongs to no enabled user or to another one than `login`
-    /// names, and `UNAVAILABLE` if the node has no rules yet.
+    /// names, or if `login` names a user on an open node. Returns `UNAVAILABLE` if the node has no rules yet.
     pub fn authenticate(&self, login: Login<'_>, address: Option<SocketAddr>) -> Result<Caller, Status> {
         const ACTION: &str = "authenticate";
         if !self.0.enforce {
-            return Ok(Caller::open(address));
+            return match login {
+                Login::Token { user: Some(_), .. } => Err(cannot_check_token()),
+                // Redis accepts any password of a default user that needs none.
+                Login::Token { user: None, .. } | Login::Certificate(_) => Ok(Caller::open(address)),
+            };
         }
         let (credential, user) = match login {
             Login::Token { user, token } => (Credential::token(token), user),

@@ -6,6 +6,7 @@ use std::sync::{Arc, LazyLock};
 use flotilla_env::tls::Subject;
 use flotilla_proto::ctrl_v1::AccessRules;
 use flotilla_proto::ctrl_v1::access::{Grant, Permission, ROOT, Role, TOKEN_HASH_BYTES, UserState};
+use flotilla_proto::duration::format_time;
 use flotilla_proto::identity::Rejection;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::{database_prefix, is_reserved};
@@ -36,6 +37,8 @@ pub(crate) struct Rights {
     pub name: String,
     pub is_admin: bool,
     state: UserState,
+    /// Certificates that were issued until this time are refused, unless it is 0.
+    certificate_cutoff_ms: u64,
     /// Shared among users, so that the index is no larger than the rules.
     roles: Vec<Arc<RolePrefixes>>,
 }
@@ -45,6 +48,7 @@ static ALL_RIGHTS: LazyLock<Rights> = LazyLock::new(|| Rights {
     name: ROOT.to_owned(),
     is_admin: true,
     state: UserState::Enabled,
+    certificate_cutoff_ms: 0,
     roles: Vec::new(),
 });
 
@@ -103,7 +107,9 @@ impl Users {
             let roles: Vec<_> = user.roles.iter().filter_map(|name| roles.get(name).cloned()).collect();
             let name = user.name.clone();
             let is_admin = roles.iter().any(|role| role.is_admin);
-            let rights = Arc::new(Rights { name, is_admin, state: user.state(), roles });
+            let certificate_cutoff_ms = rules.certificate_cutoff_ms(&name);
+            let rights =
+                Arc::new(Rights { name, is_admin, state: user.state(), certificate_cutoff_ms, roles });
             let hashes = user.tokens.iter().filter_map(|token| token.hash.as_slice().try_into().ok());
             by_token.extend(hashes.map(|hash| (hash, rights.clone())));
             by_name.insert(user.name.clone(), rights);
@@ -163,6 +169,12 @@ impl Policy {
         Err(forbidden(format!("user {} is not an admin; use the credentials of an admin", rights.name)))
     }
 
+    /// Returns whether some certificates of the user `name` are refused for their age.
+    pub fn has_certificate_cutoff(&self, name: &str) -> bool {
+        let user = self.users.as_ref().and_then(|users| users.by_name.get(name));
+        user.is_some_and(|user| user.certificate_cutoff_ms != 0)
+    }
+
     fn identify(&self, credential: &Credential, level: Level) -> Result<&Rights, Status> {
         let users = || {
             let message = "this node has not received the access rules yet: retry, or use another node";
@@ -182,7 +194,9 @@ impl Policy {
             Credential::Certificate { serial, .. }
                 if self.users.as_ref().is_some_and(|users| users.revoked_serials.contains(serial)) =>
             {
-                return Err(unauthenticated(&format!("certificate {serial} has been revoked; use a new one")));
+                return Err(unauthenticated(&format!(
+                    "certificate {serial} has been revoked; use a new one"
+                )));
             }
             Credential::Certificate { subject: Subject::Node(node), .. } => {
                 if level == Level::FormerNode || !self.removed_nodes.contains(node) {
@@ -199,12 +213,20 @@ impl Policy {
                 }
                 return Ok(&ALL_RIGHTS);
             }
-            Credential::Certificate { subject: Subject::User(name), .. } => {
-                users()?.by_name.get(name).ok_or_else(|| {
+            Credential::Certificate { subject: Subject::User(name), issued_ms, .. } => {
+                let rights = users()?.by_name.get(name).ok_or_else(|| {
                     unauthenticated(&format!(
                         "the certificate is for user {name:?}, who does not exist; ask an admin to add the user"
                     ))
-                })?
+                })?;
+                if rights.certificate_cutoff_ms != 0 && *issued_ms <= rights.certificate_cutoff_ms {
+                    return Err(unauthenticated(&format!(
+                        "the certificate may be that of an earlier user {name}, because it was not issued after \
+                         {}; ask an admin for a new one (`flotilla cert create-client {name} --overwrite`)",
+                        format_time(rights.certificate_cutoff_ms)
+                    )));
+                }
+                rights
             }
         };
         let reason = match rights.state {
@@ -217,6 +239,14 @@ impl Policy {
             "user {name} {reason}; an admin must run `flotilla user enable {name}`"
         )))
     }
+}
+
+/// Returns the denial for a caller who expects an open node to check its credential.
+pub(crate) fn cannot_check_token() -> Status {
+    unauthenticated(
+        "this node is open, so it checks no token and enforces no role; start the nodes with --certs-dir, or \
+         send no token",
+    )
 }
 
 pub(crate) fn unauthenticated(reason: &str) -> Status {

@@ -384,7 +384,8 @@ mod tests {
         };
         let admits_root = |access: &Access, serial: &str| {
             let subject = Subject::User("root".to_owned());
-            let certificate = Certificate { subject, serial: serial.to_owned(), not_after_ms: u64::MAX };
+            let certificate =
+                Certificate { subject, serial: serial.to_owned(), issued_ms: 0, not_after_ms: u64::MAX };
             access.authenticate(Login::Certificate(&certificate), None).is_ok()
         };
         let rules =

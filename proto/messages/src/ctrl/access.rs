@@ -9,11 +9,15 @@
 
 use std::fmt;
 
+use flotilla_types::cluster_version::THIRD;
+
 pub use super::generated::access_change::Change;
+pub use super::generated::access_rules::Origin;
 pub use super::generated::grant::Permission;
 pub use super::generated::user::UserState;
 pub use super::generated::{
-    AccessChange, AccessRules, Grant, NewToken, NewUser, Role, TokenRecord, User, UserRole, UserToken,
+    AccessChange, AccessRules, CertificateCutoff, Grant, NewToken, NewUser, Role, TokenRecord, User,
+    UserRole, UserToken,
 };
 
 /// The built-in user. It is always an admin, has no tokens, and cannot be changed or deleted.
@@ -40,13 +44,15 @@ pub const PREFIX_BYTES_MAX: usize = 1024;
 pub const RULES_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum number of revoked certificates.
 pub const REVOKED_SERIALS_MAX: usize = 4096;
+/// The maximum number of names with a [`CertificateCutoff`].
+pub const CERTIFICATE_CUTOFFS_MAX: usize = 2 * USERS_MAX;
 /// The maximum number of hex digits in a certificate's serial number (RFC 5280 allows 20 bytes).
 pub const SERIAL_DIGITS_MAX: usize = 40;
 
 impl AccessRules {
-    /// Returns the BLAKE3 digest of everything but the revision, as 64 hex digits.
+    /// Returns the BLAKE3 digest of everything but the revision and the origin, as 64 hex digits.
     pub fn digest(&self) -> String {
-        let content = Self { revision: 0, ..self.clone() };
+        let content = Self { revision: 0, origin: 0, ..self.clone() };
         blake3::hash(&prost::Message::encode_to_vec(&content)).to_string()
     }
 
@@ -75,6 +81,75 @@ impl AccessRules {
     pub fn is_revoked(&self, serial: &str) -> bool {
         normalize_serial(serial).is_none_or(|serial| self.revoked_serials.binary_search(&serial).is_ok())
     }
+
+    /// Returns the time, in Unix milliseconds, at or before which a certificate for `name` must not have been
+    /// issued. Returns 0 if any is accepted.
+    pub fn certificate_cutoff_ms(&self, name: &str) -> u64 {
+        let index = self.certificate_cutoffs.binary_search_by(|cutoff| cutoff.user.as_str().cmp(name));
+        index.map_or(0, |index| self.certificate_cutoffs[index].issued_until_ms)
+    }
+
+    /// Returns whether there is no user, role or revoked certificate.
+    pub fn is_empty(&self) -> bool {
+        self.users.is_empty() && self.roles.is_empty() && self.revoked_serials.is_empty()
+    }
+
+    /// Returns whether a field is set that needs cluster version 3.
+    pub fn needs_third_version(&self) -> bool {
+        !self.certificate_cutoffs.is_empty()
+            || self.dropped_cutoff_ms != 0
+            || self.unrecorded_until_ms != 0
+            || self.origin != 0
+    }
+
+    /// Returns what a backup stores of these rules, if anything. `is_enforced` says that the cluster is
+    /// secure.
+    pub fn for_backup(&self, is_enforced: bool, cluster_version: u32) -> Option<Self> {
+        if !is_enforced && self.revision == 0 {
+            return None;
+        }
+        let mut rules = self.clone();
+        if cluster_version >= THIRD {
+            rules.set_origin(if is_enforced { Origin::Secure } else { Origin::Open });
+        } else if is_enforced && rules.is_empty() {
+            // Release 0.2.0 refuses an origin, but reads rules of revision 0, which no open cluster writes.
+            rules.revision = 0;
+        }
+        Some(rules)
+    }
+
+    /// Returns whether these are the rules of a secure cluster's backup. If the backup does not say, having
+    /// users, roles or revoked certificates counts as secure.
+    pub fn was_secured(&self) -> bool {
+        match self.origin() {
+            Origin::Secure => true,
+            Origin::Unrecorded => self.revision == 0 || !self.is_empty(),
+            Origin::Open | Origin::Unspecified => false,
+        }
+    }
+
+    /// Returns whether these rules have a user `name` who may do something that the user of that name in
+    /// `backup` may not. Two users that share a token are the same one, and do not count.
+    pub fn outranks_namesake(&self, name: &str, backup: &Self) -> bool {
+        let (Some(own), Some(other)) = (self.user(name), backup.user(name)) else { return false };
+        let is_shared = |token: &TokenRecord| other.tokens.iter().any(|it| it.hash == token.hash);
+        let is_disabled = |user: &User| user.state() == UserState::Disabled;
+        let is_extra = |grant: &Grant| !backup.grants(other).any(|it| it.covers(grant));
+        !own.tokens.iter().any(is_shared)
+            && ((is_disabled(other) && !is_disabled(own)) || self.grants(own).any(is_extra))
+    }
+
+    /// Returns the roles of `backup` that a restore must not leave under their names: these rules have a
+    /// different role of that name, and the restore adds a user who has it.
+    pub fn colliding_roles<'a>(&'a self, backup: &'a Self) -> impl Iterator<Item = &'a Role> {
+        backup.roles.iter().filter(|role| {
+            self.role(&role.name).is_some_and(|own| own != *role)
+                && backup
+                    .users
+                    .iter()
+                    .any(|user| user.roles.contains(&role.name) && self.user(&user.name).is_none())
+        })
+    }
 }
 
 impl AccessChange {
@@ -98,6 +173,14 @@ impl Grant {
     /// Returns a grant of `permission` on the keys of database 0 that start with `prefix`.
     pub fn new(permission: Permission, prefix: impl Into<Vec<u8>>) -> Self {
         Self { permission: permission.into(), prefix: prefix.into(), database: 0 }
+    }
+
+    /// Returns whether this grant allows all that `other` does.
+    fn covers(&self, other: &Self) -> bool {
+        self.permission() == Permission::Admin
+            || (self.permission == other.permission
+                && self.database == other.database
+                && other.prefix.starts_with(&self.prefix))
     }
 }
 

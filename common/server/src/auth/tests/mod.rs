@@ -2,6 +2,7 @@
 
 mod checks;
 mod connections;
+mod credentials;
 mod routes;
 mod streams;
 
@@ -18,6 +19,8 @@ use crate::Port;
 use crate::auth::{Access, Caller, Enforcement, Login, Permission};
 
 const REVOKED_SERIAL: &str = "bad";
+/// When every certificate of these tests was issued.
+const ISSUED_MS: u64 = 1_800_000_000_000;
 const REMOVED_NODE: u64 = 9;
 
 /// Returns rules in which each user has a role of the same name, and its name as its token.
@@ -70,7 +73,12 @@ enum As {
 
 impl As {
     fn request(self, path: &str) -> Request {
-        let certificate = |subject| Certificate { subject, serial: "1".to_owned(), not_after_ms: u64::MAX };
+        let certificate = |subject| Certificate {
+            subject,
+            serial: "1".to_owned(),
+            issued_ms: ISSUED_MS,
+            not_after_ms: u64::MAX,
+        };
         let builder = Request::post(path);
         let builder = match self {
             Self::Anonymous => builder,

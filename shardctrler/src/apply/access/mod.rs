@@ -3,16 +3,18 @@
 //! A change is made on a copy of the rules, which is stored only if it is within all limits. Nothing pauses
 //! these commands, and no limit refuses one that takes a permission or a token away.
 
-use std::collections::BTreeSet;
+mod cutoffs;
+mod import;
 
+use flotilla_types::cluster_version::THIRD;
 use flotilla_types::keys::{DATABASES, RESERVED_MESSAGE, is_reserved};
 use prost::Message;
 
 use crate::api::access::{
-    AccessChange, Change, Grant, NewUser, PREFIX_BYTES_MAX, Permission, REVOKED_SERIALS_MAX, ROLE_GRANTS_MAX,
-    ROLES_MAX, RULES_BYTES_MAX, Role, SERIAL_DIGITS_MAX, TOKEN_HASH_BYTES, TokenRecord, USER_ROLES_MAX,
-    USER_TOKENS_MAX, USERS_MAX, User, UserRole, UserState, UserToken, check_name, check_user_name,
-    normalize_serial, token_id,
+    AccessChange, CERTIFICATE_CUTOFFS_MAX, Change, Grant, NewUser, PREFIX_BYTES_MAX, Permission,
+    REVOKED_SERIALS_MAX, ROLE_GRANTS_MAX, ROLES_MAX, RULES_BYTES_MAX, Role, SERIAL_DIGITS_MAX,
+    TOKEN_HASH_BYTES, TokenRecord, USER_ROLES_MAX, USER_TOKENS_MAX, USERS_MAX, User, UserRole, UserState,
+    UserToken, check_name, check_user_name, normalize_serial, token_id,
 };
 use crate::api::{AccessRules, Code};
 use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
@@ -32,7 +34,9 @@ pub(crate) fn change(
         return Err(Refusal::refused("users are imported only by an open restore; run flotilla restore"));
     }
     let mut rules = (*batch.access).clone();
-    edit(&mut rules, change, now_ms)?;
+    let version = batch.latest_config.cluster_version;
+    cutoffs::resolve_unknown(&mut rules, now_ms);
+    edit(&mut rules, change, version, now_ms)?;
     check_limits(&rules)?;
     store(batch, rules);
     Ok(CommandOutput { token: batch.access.revision, ..CommandOutput::default() })
@@ -46,24 +50,44 @@ pub(super) fn store(batch: &mut CtrlerWriteBatch<'_, '_, '_>, mut rules: AccessR
     }
 }
 
-/// Returns `own` with the rules of a backup added. The users that were enabled in it get the state `enabled`.
+/// Notes that the cluster has reached version 3, before which deleting a user left no cutoff.
+pub(super) fn begin_recording_deletions(batch: &mut CtrlerWriteBatch<'_, '_, '_>, now_ms: u64) {
+    if batch.access.revision > 0 {
+        let rules = AccessRules { unrecorded_until_ms: cutoffs::at(now_ms), ..(*batch.access).clone() };
+        store(batch, rules);
+    }
+}
+
+/// Returns the rules with those of a backup added. The users that were enabled in it get the state `enabled`.
 pub(super) fn merged(
-    own: &AccessRules,
+    batch: &CtrlerWriteBatch<'_, '_, '_>,
     backup: &AccessRules,
     enabled: UserState,
+    now_ms: u64,
 ) -> Result<AccessRules, Refusal> {
-    let mut rules = own.clone();
-    import(&mut rules, backup, enabled)?;
+    let mut rules = (*batch.access).clone();
+    import::import(&mut rules, backup, enabled, batch.latest_config.cluster_version, now_ms)?;
     check_limits(&rules)?;
     Ok(rules)
 }
 
-fn edit(rules: &mut AccessRules, change: &Change, now_ms: u64) -> Result<(), Refusal> {
+fn edit(rules: &mut AccessRules, change: &Change, version: u32, now_ms: u64) -> Result<(), Refusal> {
     match change {
-        Change::AddUser(user) => add_user(rules, user, now_ms)?,
+        Change::AddUser(user) => {
+            add_user(rules, user, now_ms)?;
+            // Without a token, the admin has asked for certificates, which may be older than the upgrade.
+            let unrecorded_ms = if user.token_hash.is_empty() { 0 } else { rules.unrecorded_until_ms };
+            let cutoff_ms = rules.dropped_cutoff_ms.max(unrecorded_ms);
+            cutoffs::raise(rules, &user.name, cutoff_ms);
+            cutoffs::trim(rules);
+        }
         Change::DeleteUser(name) => {
             user_mut(rules, name)?;
             rules.users.retain(|user| user.name != *name);
+            if version >= THIRD {
+                cutoffs::raise(rules, name, cutoffs::at(now_ms));
+                cutoffs::trim(rules);
+            }
         }
         Change::EnableUser(name) => user_mut(rules, name)?.set_state(UserState::Enabled),
         Change::DisableUser(name) => user_mut(rules, name)?.set_state(UserState::Disabled),
@@ -96,7 +120,7 @@ fn edit(rules: &mut AccessRules, change: &Change, now_ms: u64) -> Result<(), Ref
             let missing = || format!("certificate {serial} is not revoked; see flotilla user list");
             remove(&mut rules.revoked_serials, |it| *it == serial, missing)?;
         }
-        Change::ImportRules(backup) => import(rules, backup, UserState::Restored)?,
+        Change::ImportRules(backup) => import::import(rules, backup, UserState::Restored, version, now_ms)?,
     }
     Ok(())
 }
@@ -243,17 +267,24 @@ fn check_limits(rules: &AccessRules) -> Result<(), Refusal> {
     at_most(rules.roles.len(), ROLES_MAX, "roles", "delete unused ones")?;
     let advice = "remove expired ones with flotilla user revoke-cert --cancel, or rotate the CA";
     at_most(rules.revoked_serials.len(), REVOKED_SERIALS_MAX, "revoked certificates", advice)?;
+    let cutoffs = rules.certificate_cutoffs.len();
+    at_most(cutoffs, CERTIFICATE_CUTOFFS_MAX, "names of deleted users", "the rules are corrupt")?;
     // A user counts as if it had the longest state, so that enabling one cannot exceed the limit.
     let users = rules.users.iter().map(|user| user.encoded_len() + if user.state == 0 { 2 } else { 0 });
     let bytes = users.chain(rules.roles.iter().map(Role::encoded_len)).sum();
     at_most(bytes, RULES_BYTES_MAX, "bytes of users and roles", "delete unused ones")
 }
 
-/// Returns rules from a backup or a recovery plan in canonical form, with revision 0. They pass the same
-/// checks as rules that were built by commands.
+/// Returns rules from a backup or a recovery plan in canonical form, with revision 0 and no origin. They
+/// pass the same checks as rules that were built by commands.
 pub(crate) fn validate(foreign: &AccessRules) -> Result<AccessRules, Refusal> {
     check_limits(foreign)?;
-    let mut rules = AccessRules::default();
+    let AccessRules { dropped_cutoff_ms, unrecorded_until_ms, .. } = *foreign;
+    let mut rules = AccessRules { dropped_cutoff_ms, unrecorded_until_ms, ..AccessRules::default() };
+    for cutoff in &foreign.certificate_cutoffs {
+        check_user_name(&cutoff.user).map_err(Refusal::invalid)?;
+        cutoffs::raise(&mut rules, &cutoff.user, cutoff.issued_until_ms);
+    }
     foreign.roles.iter().try_for_each(|role| add_role(&mut rules, role))?;
     for user in &foreign.users {
         let new = NewUser { name: user.name.clone(), roles: user.roles.clone(), token_hash: Vec::new() };
@@ -267,31 +298,4 @@ pub(crate) fn validate(foreign: &AccessRules) -> Result<AccessRules, Refusal> {
         insert_sorted(&mut rules.revoked_serials, parse_serial(serial)?);
     }
     Ok(rules)
-}
-
-/// Adds what `rules` lacks from `backup`, without changing an existing user's access. The backup's enabled
-/// users get the state `enabled`, which admits them only in a cutover.
-///
-/// A backup may be older than a revocation, and anyone who can write to its bucket can edit it. Its
-/// revoked serial numbers are added as they are, so an edited backup can lock certificates out.
-fn import(rules: &mut AccessRules, backup: &AccessRules, enabled: UserState) -> Result<(), Refusal> {
-    let invalid = |refusal: Refusal| {
-        Refusal::invalid(format!("the backup's users and roles are not valid ({})", refusal.message))
-    };
-    let mut backup = validate(backup).map_err(invalid)?;
-    backup.roles.retain(|role| rules.role(&role.name).is_none());
-    backup.users.retain(|user| rules.user(&user.name).is_none());
-    let hashes: BTreeSet<_> = rules.users.iter().flat_map(|user| &user.tokens).map(|it| &it.hash).collect();
-    for user in &mut backup.users {
-        user.tokens.retain(|token| !hashes.contains(&token.hash));
-        if user.is_enabled() {
-            user.set_state(enabled);
-        }
-    }
-    rules.roles.append(&mut backup.roles);
-    rules.roles.sort_by(|a, b| a.name.cmp(&b.name));
-    rules.users.append(&mut backup.users);
-    rules.users.sort_by(|a, b| a.name.cmp(&b.name));
-    backup.revoked_serials.into_iter().for_each(|serial| insert_sorted(&mut rules.revoked_serials, serial));
-    Ok(())
 }
