@@ -9,7 +9,9 @@ use flotilla_env::net::ConnectionClass;
 use flotilla_proto::bootstrap_v1::bootstrap_service_client::BootstrapServiceClient;
 use flotilla_proto::bootstrap_v1::{InitRequest, InitResponse};
 use flotilla_proto::ctrl_v1::NewGroup;
-use flotilla_proto::ctrl_v1::settings::{GROUPS_PER_NODE_DELAY_SECONDS, GROUPS_PER_NODE_MAX};
+use flotilla_proto::ctrl_v1::settings::{
+    BALANCE_REPLICAS_AFTER_MS_AT_INIT, GROUPS_PER_NODE_DELAY_SECONDS, GROUPS_PER_NODE_MAX, REPLICAS_AT_INIT,
+};
 use flotilla_proto::identity::with_identity;
 use flotilla_types::ClusterId;
 use flotilla_types::limits::{REPLICAS_MAX, SHARDS_MAX};
@@ -25,11 +27,8 @@ use crate::{GlobalArgs, duration, exit, output};
 /// The number of shards of a new cluster, unless `--shards` is given.
 pub const SHARDS_DEFAULT: u32 = 64;
 /// The cluster setting `replicas` of a new cluster, unless `--replicas` is given.
-pub const REPLICAS_DEFAULT: u32 = 3;
+pub const REPLICAS_DEFAULT: u32 = REPLICAS_AT_INIT;
 
-/// The delay of replica balancing where the controller places the groups. It lets the groups for a new node
-/// join first, so that no replica moves needlessly.
-const BALANCE_REPLICAS_AFTER_MS: u64 = 2 * GROUPS_PER_NODE_DELAY_SECONDS * 1000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout of one `Init` call, during which the node calls every controller node twice.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -145,7 +144,7 @@ async fn join_first_groups(global: &GlobalArgs, client: &Client, groups: Vec<New
 
 /// Makes the cluster use new nodes by itself: it creates groups for them, and soon moves replicas to them.
 pub(crate) async fn enable_auto_join(admin: &Admin, groups_per_node: u32) -> Result<()> {
-    admin.configure("balance-replicas-after", &format!("{BALANCE_REPLICAS_AFTER_MS}ms")).await?;
+    admin.configure("balance-replicas-after", &format!("{BALANCE_REPLICAS_AFTER_MS_AT_INIT}ms")).await?;
     admin.configure("groups-per-node", &groups_per_node.to_string()).await?;
     Ok(())
 }

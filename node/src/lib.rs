@@ -23,6 +23,7 @@ mod metrics;
 mod node;
 mod server;
 
+pub use flotilla_node_base::controller::holds_access_rules;
 pub use flotilla_node_base::controller::topology::{decode as decode_topology, encode as encode_topology};
 pub use flotilla_node_base::error::{NodeError, error_chain};
 pub use flotilla_node_base::limits::by_name as budgets;

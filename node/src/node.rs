@@ -106,7 +106,9 @@ impl Node {
         limits::check_open_files(options.settings.open_files_limit, replicas.max(1))?;
         let peer_listen = options.peer_listen_address().expect("validate() has checked the peer port");
         let env = Environment { memory: limits::memory_budget(&options.settings, &env.memory), ..env };
-        let quota = Arc::new(NodeQuota::new(&env.memory, Share::Connections));
+        let mut quota = NodeQuota::new(&env.memory, Share::Connections);
+        quota.owner_only = options.settings.owner_only;
+        let quota = Arc::new(quota);
         let listener = grpc_server::bind(&env, options.listen, Port::Client, quota.clone()).await?;
         let peer_listener = grpc_server::bind(&env, peer_listen, Port::Peer, quota.clone())
             .await

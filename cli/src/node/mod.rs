@@ -22,6 +22,7 @@ use crate::output;
 use crate::stop::{self, ShutdownSignals};
 
 pub use limits::share_memory;
+pub use security::record_as_open;
 pub use settings::SettingFlags;
 
 /// The environment variable that holds the log filter.
@@ -98,8 +99,8 @@ pub struct NodeArgs {
     /// node.key. Turns on TLS on all ports, and access control. Changed files are reloaded [default: none]
     #[arg(long, env = "FLOTILLA_CERTS_DIR", value_name = "DIR")]
     certs_dir: Option<PathBuf>,
-    /// Listen on other addresses than loopback without --certs-dir. Anyone who reaches a port can then read,
-    /// change and destroy all data [default: false]
+    /// Without --certs-dir, listen on other addresses than loopback, or serve a data directory that was
+    /// secured. Anyone who reaches a port can then read, change and destroy all data [default: false]
     #[arg(long, env = "FLOTILLA_INSECURE", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true")]
     insecure: Option<bool>,
@@ -149,6 +150,7 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     if let Some(tls) = tls.clone() {
         env.spawner.spawn(tls.watch());
     }
+    let is_new = !security::is_in_use(&dir);
     let starting = Box::pin(Node::start(options, env));
     let node = tokio::select! {
         node = starting => node.map_err(|error| startup_error(id.get(), error))?,
@@ -156,6 +158,7 @@ pub async fn run(args: NodeArgs) -> Result<()> {
             return Err(exit::failure(format!("received {signal} while node {id} was starting")));
         }
     };
+    security::record(&dir, id.get(), is_new, tls.as_ref());
     let address = node.address();
     let peer_address = node.peer_address();
     let pid = std::process::id();

@@ -146,7 +146,7 @@ pub fn options(args: NodeArgs) -> Result<(NodeOptions, Option<Tls>)> {
     let controllers = if args.controllers.is_empty() { file.controllers } else { args.controllers };
     let cluster = require(args.cluster.or(file.cluster), "the cluster id", "cluster")?;
     let certs_dir = args.certs_dir.or(file.certs_dir);
-    let options = NodeOptions {
+    let mut options = NodeOptions {
         node: NodeId(require(args.node.or(file.node), "the node id", "node")?),
         cluster: cluster.parse::<ClusterId>().map_err(|error| exit::usage_error(error.to_string()))?,
         dir: require(args.dir.or(file.dir), "the data directory", "dir")?,
@@ -173,7 +173,12 @@ pub fn options(args: NodeArgs) -> Result<(NodeOptions, Option<Tls>)> {
         checked.map_err(|reason| exit::usage_error(format!("{name}: {reason}")))?;
     }
     options.validate().map_err(|error| invalid_option(&error))?;
-    let tls = super::security::load(&options, certs_dir.as_deref(), args.insecure.unwrap_or(file.insecure))?;
+    let insecure = args.insecure.unwrap_or(file.insecure);
+    let tls = super::security::load(&options, certs_dir.as_deref(), insecure)?;
+    if tls.is_none() && !insecure && crate::cluster_dir::contains_node(options.cluster, &options.dir) {
+        let remedy = "pass --insecure to serve every account of this host";
+        options.settings.owner_only = Some(crate::up::socket_owners(remedy)?);
+    }
     Ok((options, tls))
 }
 

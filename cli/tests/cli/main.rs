@@ -1,4 +1,4 @@
-//! Tests of the `flotilla` binary that need no node processes: help texts, argument validation, error
+//! Tests of the `flotilla` binary that need no cluster: help texts, argument validation, error
 //! messages and exit codes.
 
 mod cert;
@@ -10,6 +10,7 @@ mod migration_store;
 mod mutants;
 mod packaged_files;
 mod reference;
+mod secured_directory;
 mod surroundings;
 mod tls;
 mod units;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use flotilla_raft_store::GroupLimits;
+use flotilla_resources::platform::SocketOwners;
 use flotilla_shardctrler::api::settings as cluster;
 use flotilla_shardctrler::is_wildcard_address;
 use flotilla_shardkv::KvLimits;
@@ -159,6 +160,9 @@ pub struct NodeSettings {
     /// The host names by which clients may call the HTTP port of a node without TLS, besides IP addresses,
     /// `localhost` and the advertised host. `*` allows all.
     pub http_hosts: Vec<String>,
+    /// If set, all ports serve only the node's own account and root, and this tells who has connected.
+    #[serde(skip)]
+    pub owner_only: Option<SocketOwners>,
     /// The time after which an unfinished write to the Raft log ends the process: at least 1000, or 0 for
     /// never. The program that runs the node enforces it, with `Node::start_disk_watchdog`.
     pub disk_stall_ms: u64,
@@ -203,6 +207,7 @@ impl Default for NodeSettings {
             backup_dirs: Vec::new(),
             backup_credentials_dir: PathBuf::new(),
             http_hosts: Vec::new(),
+            owner_only: None,
             disk_stall_ms: 60_000,
             unsafe_no_fsync: false,
             kv_limits: KvLimits::default(),

@@ -25,7 +25,8 @@
 //! | `steps` | opens, publishes and abandons |
 //! | `dump` | loads a dump: the `readers` share its files, and the `importer` commits their batches |
 //! | `follower` | drives the restore of a continuous backup, one `round` of increments after another |
-//! | `users` | adds the backup's users and roles |
+//! | `source` | decides whether the source of a standby may still be running |
+//! | `users` | adds the backup's users and roles, and keeps secured data out of an open cluster |
 //! | [`refill`] | loads single shards during a recovery from a lost quorum |
 
 mod continuous;
@@ -38,6 +39,7 @@ pub mod refill;
 mod request;
 mod round;
 mod service;
+mod source;
 mod steps;
 mod users;
 

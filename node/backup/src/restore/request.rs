@@ -49,6 +49,9 @@ async fn run(
     request: &RunRequest,
     reporter: &ProgressReporter,
 ) -> Result<RestoreProgress, RestoreError> {
+    if context.topology.bootstrap().id() == 0 {
+        return Err(RestoreError::Refused(context.topology.waiting_reason().unwrap_or_default()));
+    }
     if request.abandon {
         if !request.force {
             Box::pin(continuous::check_not_following(context)).await?;
@@ -66,7 +69,7 @@ async fn run(
     if !request.follow && request.at_ms == 0 {
         match Dump::open(context, location(request), RequestOptions::default()).await {
             Err(RestoreError::NoManifest(_)) if Box::pin(continuous::exists(context, request)).await? => {}
-            dump => return Box::pin(restore_dump(context, &dump?, reporter)).await,
+            dump => return Box::pin(restore_dump(context, request, &dump?, reporter)).await,
         }
     }
     Box::pin(continuous::restore(context, request, reporter)).await
@@ -75,12 +78,14 @@ async fn run(
 /// Takes all steps of the restore of a dump. Each skips what an earlier request has done.
 async fn restore_dump(
     context: &BackupContext,
+    request: &RunRequest,
     dump: &Dump,
     reporter: &ProgressReporter,
 ) -> Result<RestoreProgress, RestoreError> {
     reporter.set_totals(&dump.manifest);
     dump.target.check_lengths(&dump.manifest).await?;
     let rules = users::rules_of(dump.manifest.access.as_ref())?;
+    Box::pin(users::check(context, request, rules.as_ref())).await?;
 
     reporter.enter_phase(RestorePhase::Open).await;
     let id = dump.restore_id();

@@ -11,11 +11,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use flotilla_proto::ctrl_v1::AccessRules;
-use flotilla_raft_store::{Disk, write_durably};
+use flotilla_raft_store::{Disk, FileSystem, OsFileSystem, write_durably};
 use prost::Message;
 use tracing::warn;
 
 use crate::error::NodeError;
+
+const FILE_NAME: &str = "access";
+
+/// Returns whether the data directory `dir` holds users, roles or revoked certificates. It neither locks nor
+/// changes the directory, and a file that cannot be read holds none.
+pub fn holds_access_rules(dir: &Path) -> bool {
+    let bytes = OsFileSystem.read(&dir.join(FILE_NAME)).unwrap_or_default();
+    decode(&bytes).is_some_and(|(_, rules)| !rules.is_empty())
+}
 
 /// What a restart would find in the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -42,7 +51,7 @@ impl AccessFile {
     }
 
     fn path(&self) -> PathBuf {
-        self.dir.join("access")
+        self.dir.join(FILE_NAME)
     }
 
     /// Returns whether the node has ever saved rules or begun to, even if they cannot be loaded.
@@ -65,7 +74,7 @@ impl AccessFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(NodeError::File { operation: "read", path, source }),
         };
-        let rules = decode(&bytes, bootstrap);
+        let rules = decode(&bytes).and_then(|(id, rules)| (id == bootstrap).then_some(rules));
         if rules.is_none() {
             warn!(
                 file = %path.display(),
@@ -106,9 +115,10 @@ impl AccessFile {
     }
 }
 
-fn decode(bytes: &[u8], bootstrap: u64) -> Option<AccessRules> {
+/// Returns the bootstrap id and the rules.
+fn decode(bytes: &[u8]) -> Option<(u64, AccessRules)> {
     let (crc, body) = bytes.split_first_chunk()?;
     let (id, rules) = body.split_first_chunk()?;
-    let is_valid = u32::from_le_bytes(*crc) == crc32c::crc32c(body) && u64::from_le_bytes(*id) == bootstrap;
-    is_valid.then(|| AccessRules::decode(rules).ok())?
+    let is_valid = u32::from_le_bytes(*crc) == crc32c::crc32c(body);
+    Some((u64::from_le_bytes(*id), is_valid.then(|| AccessRules::decode(rules).ok())??))
 }

@@ -18,3 +18,5 @@ pub mod client;
 pub mod job_cache;
 pub mod signed;
 pub mod topology;
+
+pub use access_file::holds_access_rules;

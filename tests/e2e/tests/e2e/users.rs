@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use flotilla_e2e::cluster::binary::CommandOutput;
-use flotilla_e2e::cluster::{Cluster, ClusterBuilder, eventually};
+use flotilla_e2e::cluster::binary::{self, CommandOutput};
+use flotilla_e2e::cluster::{Cluster, ClusterBuilder, eventually, secure};
 use serde_json::{Value, json};
 
 const DENIED: i32 = 5;
@@ -16,6 +16,21 @@ async fn run(cluster: &Cluster, command: &str) -> CommandOutput {
 
 async fn run_with(cluster: &Cluster, token: &str, command: &str) -> CommandOutput {
     cluster.flotilla_as(&["--token", token], &command.split(' ').collect::<Vec<_>>()).await
+}
+
+/// Issues a certificate for `user`, and returns the flags that present it. A later one does not replace it.
+async fn issue(cluster: &Cluster, user: &str, label: &str) -> [String; 2] {
+    let dir = cluster.certs_dir();
+    secure::cert(&dir, &["create-client", user]).await.expect(0, &[]);
+    [("cert", "crt"), ("key", "key")].map(|(flag, extension)| {
+        let kept = dir.join(format!("{label}.{extension}"));
+        std::fs::rename(dir.join(format!("client-{user}.{extension}")), &kept).expect("it was issued");
+        format!("--{flag}={}", kept.display())
+    })
+}
+
+async fn get_with(cluster: &Cluster, [cert, key]: &[String; 2]) -> CommandOutput {
+    cluster.flotilla_as(&[cert, key], &["get", "shop/key"]).await
 }
 
 /// Waits until every node has confirmed the rules, and returns `user list`.
@@ -51,6 +66,7 @@ fn any_file_contains(path: &Path, needle: &[u8]) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn users_survive_a_restart_and_a_restore_which_admits_no_user() {
     let source = one_node(Cluster::builder().secure()).await;
+    let target = one_node(Cluster::builder().secure()).await;
     change(&source, "role add shop --read-write shop/").await;
     let first = change(&source, "user add alice --role shop").await;
     let second = change(&source, "user add-token alice").await;
@@ -66,6 +82,15 @@ async fn users_survive_a_restart_and_a_restore_which_admits_no_user() {
     change(&source, &format!("user revoke-token alice {id}")).await;
     change(&source, "user revoke-cert 0A:BC").await;
 
+    let deleted = issue(&source, "carol", "deleted").await;
+    let deleted_at_target = issue(&target, "carol", "deleted").await;
+    change(&source, "user add carol --no-token --role shop").await;
+    get_with(&source, &deleted).await.expect(0, &["value"]);
+    run(&source, "user delete carol").await.expect(0, &["refused for good"]);
+    let current = issue(&source, "carol", "current").await;
+    let current_at_target = issue(&target, "carol", "current").await;
+    change(&source, "user add carol --no-token --role shop").await;
+
     source.kill9(&[1]);
     // The Raft log is not compressed yet, so it would show a token as it shows the hash.
     let log = source.node(1).data_dir().join("log");
@@ -74,11 +99,14 @@ async fn users_survive_a_restart_and_a_restore_which_admits_no_user() {
     source.restart(&[1]);
     run_with(&source, &second, "get shop/key").await.expect(0, &["value"]);
     run_with(&source, &first, "get shop/key").await.expect(DENIED, &["revoked"]);
+    get_with(&source, &current).await.expect(0, &["value"]);
+    get_with(&source, &deleted).await.expect(DENIED, &["an earlier user carol"]);
     let backup = source.backup_url("users");
     source.flotilla(&["backup", "start", "--wait", &backup]).await.expect(0, &[]);
 
-    let target = one_node(Cluster::builder().secure()).await;
-    let announced = ["restored 1 keys", "restored, but not enabled: alice", "user enable --restored"];
+    change(&target, "role add shop --admin").await;
+    let announced =
+        ["restored 1 keys", "not enabled: alice, carol", "user enable --restored", "NAME.restored"];
     target.flotilla(&["restore", &backup]).await.expect(0, &announced);
     let list = confirmed(&target).await;
     assert_eq!(
@@ -89,15 +117,26 @@ async fn users_survive_a_restart_and_a_restore_which_admits_no_user() {
     change(&target, "user enable --restored").await;
     run_with(&target, &second, "get shop/key").await.expect(0, &["value"]);
     run_with(&target, &first, "get shop/key").await.expect(DENIED, &["revoked"]);
+    run_with(&target, &second, "get other").await.expect(DENIED, &["may not read"]);
+    get_with(&target, &current_at_target).await.expect(0, &["value"]);
+    get_with(&target, &deleted_at_target).await.expect(DENIED, &["an earlier user carol"]);
+    change(&target, "user delete carol").await;
     change(&target, "user delete alice").await;
     target.flotilla(&["restore", &backup]).await.expect(0, &["already restored"]);
     assert_eq!(confirmed(&target).await["users"], json!([]), "repeating a restore brought a user back");
     target.finish().await;
 
     let open = one_node(Cluster::builder()).await;
-    run(&open, "role add shop --read shop/").await.expect(0, &[]);
-    let announced = ["This cluster is open", "different roles of these names, also for restored users: shop"];
-    open.flotilla(&["restore", &backup]).await.expect(0, &announced);
+    let points = source.backup_url("points");
+    source.flotilla(&["backup", "schedule", &points, "--continuous=1s"]).await.expect(0, &[]);
+    let refusal = ["is of a secure cluster", "--certs-dir", "--insecure"];
+    open.flotilla(&["restore", &backup]).await.expect(1, &refusal);
+    open.wait_for_stdout(&["restore", &points, "--follow", "--insecure"], "is a standby").await;
+    for command in [format!("restore {points} --follow"), "restore --promote --force".to_owned()] {
+        run(&open, &command).await.expect(1, &refusal);
+    }
+    run(&open, "restore --promote --force --insecure").await.expect(0, &["This cluster is open"]);
+    run(&open, "get shop/key").await.expect(0, &["value"]);
     open.finish().await;
     source.finish().await;
 }
@@ -134,6 +173,15 @@ async fn every_command_on_an_open_cluster_says_that_nothing_is_enforced() {
     let refused = run(&cluster, "user add root").await;
     assert!(refused.exit_code != 0 && refused.stdout.is_empty(), "{refused:?}");
     assert!(refused.stderr.contains("root is built in"), "{refused:?}");
+
+    // This release records that the directory is open. Of an earlier one's, only the users tell anything.
+    cluster.stop(&[1]).await;
+    let marker = cluster.node(1).data_dir().join("unsecured");
+    std::fs::remove_file(&marker).unwrap();
+    binary::run(&cluster.node(1).arguments()).await.expect(2, &["has users or roles", "--insecure"]);
+    std::fs::write(&marker, "").unwrap();
+    cluster.restart(&[1]);
+    run(&cluster, "user list").await.expect(0, &["alice"]);
     cluster.finish().await;
 }
 
