@@ -1,10 +1,13 @@
 //! Finds `FLOTILLA_*` environment variables that do not have the effect that their author expects.
 //!
 //! A misspelled flag or key of the settings file is an error. A misspelled variable gets only a warning,
-//! because the environment is shared with other programs and other versions of this one.
+//! because the environment is shared with other programs and other versions of this one. A misspelled
+//! backup key also makes every backup fail, because it would not be encrypted.
 
 use clap::CommandFactory;
-use flotilla_objstore::{BACKUP_KEY_VAR, INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR, STORE_URL_VAR};
+use flotilla_objstore::{
+    BACKUP_KEY_VAR, INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR, STORE_URL_VAR, is_misspelled_backup_key,
+};
 
 use crate::args::Args;
 
@@ -37,6 +40,9 @@ pub fn warnings() -> Vec<String> {
     let warning = |(name, value): (String, std::ffi::OsString)| match has_flag(&command, &name) {
         true if value.is_empty() && name != MAY_BE_EMPTY => {
             Some(format!("the environment variable {name} is empty; give it a value or unset it"))
+        }
+        false if is_misspelled_backup_key(&name) && std::env::var_os(BACKUP_KEY_VAR).is_none() => {
+            Some(format!("the environment variable {name} is unknown; backups fail without {BACKUP_KEY_VAR}"))
         }
         false if !is_service_link(&name) => Some(format!(
             "the environment variable {name} is unknown and has no effect; --help lists the valid names"

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use flotilla_node::logging::Format;
-use flotilla_objstore::{Credentials, MigrationStore, STORE_TOKEN_VAR, ServerOptions};
+use flotilla_objstore::{Credentials, MigrationStore, ServerOptions};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -16,7 +16,7 @@ use crate::GlobalArgs;
 use crate::node::start_logging;
 use crate::stop::ShutdownSignals;
 use crate::units::Unit;
-use crate::{duration, exit, output};
+use crate::{duration, output};
 
 static URL_TTL_DEFAULT: LazyLock<String> =
     LazyLock::new(|| Unit::Seconds.format(ServerOptions::new("").url_ttl.as_secs()));
@@ -24,8 +24,8 @@ static URL_TTL_DEFAULT: LazyLock<String> =
 /// Arguments of `flotilla migration store`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "The bucket's credentials come from the environment (AWS_*) or --credentials-file. If \
-        either sets FLOTILLA_STORE_TOKEN, clients must present that token; set it under the same name in the \
+    after_help = "The bucket's credentials come from the environment (AWS_*) or --credentials-file. Either \
+        must set FLOTILLA_STORE_TOKEN, which clients must present. Set it under the same name in the \
         environment or credentials file of each node, together with FLOTILLA_STORE_URL, the URL at which the \
         nodes reach the store. The migration store is stateless and serves plain HTTP, so put it behind a \
         TLS proxy on untrusted networks."
@@ -44,10 +44,6 @@ pub struct StoreArgs {
     /// Credentials file with NAME=value lines and mode 0600 [default: the environment]
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<PathBuf>,
-    /// Listen on other addresses than loopback without a token. Anyone who reaches the port can then write to
-    /// the bucket
-    #[arg(long)]
-    insecure: bool,
     /// Write the log as JSON, one object per line
     #[arg(long)]
     log_json: bool,
@@ -57,7 +53,6 @@ pub struct StoreArgs {
 pub async fn run(global: &GlobalArgs, args: StoreArgs) -> Result<()> {
     start_logging(if args.log_json { Format::Json } else { Format::Text })?;
     let credentials = Credentials::load(args.credentials_file.as_deref()).map_err(target::to_exit_error)?;
-    check_protected(&args, credentials.store_token())?;
     let options = ServerOptions { url_ttl: args.url_ttl, ..ServerOptions::new(args.bucket) };
     let store = MigrationStore::new(&options, &credentials).map_err(target::to_exit_error)?;
     let listener =
@@ -80,21 +75,4 @@ pub async fn run(global: &GlobalArgs, args: StoreArgs) -> Result<()> {
     });
     store.serve(listener, stop).await;
     Ok(())
-}
-
-/// Refuses to expose a store without a token by accident.
-fn check_protected(args: &StoreArgs, token: Option<&str>) -> Result<()> {
-    let listen = args.listen;
-    match token {
-        Some("") => {
-            Err(exit::usage_error(format!("{STORE_TOKEN_VAR} is empty; give it a value or unset it")))
-        }
-        None if !args.insecure && !listen.ip().to_canonical().is_loopback() => {
-            Err(exit::usage_error(format!(
-                "--listen {listen} is not a loopback address, and without a token anyone who reaches it can \
-                 write to the bucket; set {STORE_TOKEN_VAR}, or pass --insecure to accept that"
-            )))
-        }
-        _ => Ok(()),
-    }
 }

@@ -29,6 +29,19 @@ fn unknown_or_empty_environment_variable_is_named() {
     assert!(!quiet.contains("warning"), "{quiet}");
 }
 
+#[test]
+fn misspelled_backup_key_is_refused_even_beside_a_credentials_file() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    for flags in [&[][..], &["--credentials-file".as_ref(), file.path().as_os_str()]] {
+        let mut command = flotilla();
+        command.args(["backup", "verify"]).arg(dir.path()).args(flags).env("FLOTILLA_BACKUP_KEYS", "hush");
+        let output = decode_output(command.output().expect("the binary runs"));
+        assert!(output.code == EXIT_USAGE && output.err.contains("would not be encrypted"), "{}", output.err);
+        assert!(!output.err.contains("hush"), "{}", output.err);
+    }
+}
+
 /// Starts a server that refuses every call with the status that `refuse` returns, and returns its address.
 async fn refusing_server(refuse: impl Fn(&HeaderMap) -> Status + Clone + Send + Sync + 'static) -> String {
     let respond =
@@ -90,8 +103,8 @@ fn guessed_subcommand_of_backup_is_not_taken_for_a_directory() {
 }
 
 #[test]
-fn schedule_option_without_url_is_refused() {
-    for flag in ["--keep=3", "--codec=none"] {
-        assert_fails(&["backup", "schedule", flag], EXIT_USAGE, &["required"]);
+fn removal_of_the_schedule_takes_no_setting() {
+    for flag in ["--keep=3", "--codec=none", "./backups"] {
+        assert_fails(&["backup", "schedule", "--remove", flag], EXIT_USAGE, &["--remove cannot be combined"]);
     }
 }

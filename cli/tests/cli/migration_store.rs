@@ -6,9 +6,6 @@ use std::process::Stdio;
 
 use crate::{CLOSED_ENDPOINT, EXIT_USAGE, decode_output, flotilla};
 
-/// An address of no interface (RFC 5737), so that no test listens on the network.
-const OPEN_ADDRESS: &str = "192.0.2.1:7900";
-
 /// Returns the command for a store with a token in its environment, its credentials file, both or neither.
 fn store(
     environment_token: Option<&str>,
@@ -56,19 +53,23 @@ fn store_requires_the_token_of_its_file_or_else_of_its_environment() {
 }
 
 #[test]
-fn store_on_an_open_address_needs_a_token_or_the_insecure_flag() {
-    let start = |environment_token, file_token, flags: &[&str]| {
+fn store_does_not_start_without_a_token_even_on_loopback() {
+    // The port is taken, so a store that accepts the settings exits too.
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = taken.local_addr().expect("an address").to_string();
+    let start = |environment_token, file_token| {
         let (mut command, _file) = store(environment_token, file_token);
-        decode_output(command.args(["--listen", OPEN_ADDRESS]).args(flags).output().expect("the binary runs"))
+        decode_output(command.args(["--listen", &address]).output().expect("the binary runs"))
     };
-    let open = start(None, None, &[]);
-    assert!(open.code == EXIT_USAGE && open.err.contains("--insecure"), "{}", open.err);
-    for empty in [start(Some(""), None, &[]), start(Some("token"), Some(""), &[])] {
-        assert!(empty.code == EXIT_USAGE && empty.err.contains("is empty"), "{}", empty.err);
+    for (refused, problem) in [
+        (start(None, None), "FLOTILLA_STORE_TOKEN is not set"),
+        (start(Some(""), None), "is empty"),
+        (start(Some("token"), Some("")), "is empty"),
+    ] {
+        assert!(refused.code == EXIT_USAGE && refused.err.contains(problem), "{}", refused.err);
     }
-    for allowed in [start(None, None, &["--insecure"]), start(Some("token"), None, &[])] {
-        assert!(allowed.err.contains("cannot listen"), "{}", allowed.err);
-    }
+    let allowed = start(Some("token"), None);
+    assert!(allowed.err.contains("cannot listen"), "{}", allowed.err);
 }
 
 #[test]

@@ -5,15 +5,14 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use crate::address::{Cloud, TargetAddress};
 use crate::encryption::{BACKUP_KEY_VAR, Keyring};
 use crate::error::ObjstoreError;
 
-/// The variable that holds a migration store's bearer token. A migration store requires the token if this is
-/// set in its own credentials, and clients send it if it is set in theirs.
+/// The variable that holds a migration store's bearer token, in its own credentials and in its clients'.
 pub const STORE_TOKEN_VAR: &str = "FLOTILLA_STORE_TOKEN";
 /// The variable that holds the comma-separated URLs of the migration stores that a node may contact. It is to
 /// [`STORE_TOKEN_VAR`] what `AWS_ENDPOINT_URL` is to the access key.
@@ -21,8 +20,18 @@ pub const STORE_URL_VAR: &str = "FLOTILLA_STORE_URL";
 /// The variable that, if `true` or `1`, allows credentials from the host's metadata service: an EC2
 /// instance profile, a GCE service account or an Azure managed identity.
 ///
-/// This is opt-in because probing the instance metadata service is slow on hosts that do not have one.
+/// This is opt-in because the host's identity may be another than the operator meant, and because probing the
+/// service is slow on hosts that do not have one.
 pub const INSTANCE_PROFILE_VAR: &str = "FLOTILLA_INSTANCE_PROFILE";
+
+/// The variables with which the command-line tools of S3, GCS and Azure name a PEM file of trusted CAs.
+const CA_VARS: [(Cloud, &str); 3] = [
+    (Cloud::S3, "AWS_CA_BUNDLE"),
+    (Cloud::Gcs, "CLOUDSDK_CORE_CUSTOM_CA_CERTS_FILE"),
+    (Cloud::Azure, "REQUESTS_CA_BUNDLE"),
+];
+/// The same for every cloud. In the environment, the TLS library reads it instead of the system's CAs.
+const CA_FILE_VAR: &str = "SSL_CERT_FILE";
 
 /// The maximum size of a credentials file. A real one has only a few lines.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -32,6 +41,8 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 #[derive(Clone, Default)]
 pub struct Credentials {
     settings: BTreeMap<String, String>,
+    /// The file that the settings are from, and those of the environment that apply unless it replaces them.
+    origin: Option<(PathBuf, BTreeMap<String, String>)>,
 }
 
 impl fmt::Debug for Credentials {
@@ -44,6 +55,14 @@ impl fmt::Debug for Credentials {
 
 fn credentials_error(detail: impl Into<String>) -> ObjstoreError {
     ObjstoreError::Credentials(detail.into())
+}
+
+/// Returns true if `name` is not [`BACKUP_KEY_VAR`], but was surely meant to be.
+pub fn is_misspelled_backup_key(name: &str) -> bool {
+    let upper = name.to_ascii_uppercase();
+    let is_about_it = upper.contains("ENCRYPT") || (upper.contains("BACKUP") && upper.contains("KEY"));
+    let is_close = strsim::osa_distance(&upper, BACKUP_KEY_VAR) <= 2;
+    name != BACKUP_KEY_VAR && (is_close || (upper.starts_with("FLOTILLA") && is_about_it))
 }
 
 /// Refuses a file that other users can access. One that this process does not own may be readable by its
@@ -61,7 +80,7 @@ fn check_mode(path: &Path, mode: u32, is_owned: bool) -> Result<(), ObjstoreErro
 impl Credentials {
     /// Loads credentials from `file`, or from the environment if `file` is `None`. A file without
     /// [`BACKUP_KEY_VAR`] or [`STORE_TOKEN_VAR`] gets that of the environment, so that naming a file cannot
-    /// turn encryption or authentication off.
+    /// turn encryption or authentication off. The same holds for the variables that name trusted CAs.
     ///
     /// # Errors
     /// Fails as [`Self::from_file`] does. Loading from the environment never fails.
@@ -78,26 +97,65 @@ impl Credentials {
     fn load_inheriting(file: Option<&Path>, inherited: &[&str]) -> Result<Self, ObjstoreError> {
         let mut environment = Self::from_env();
         let Some(file) = file else { return Ok(environment) };
-        environment.settings.retain(|name, _| inherited.contains(&name.as_str()));
-        environment.settings.extend(Self::from_file(file)?.settings);
-        Ok(environment)
+        environment.settings.retain(|name, _| {
+            inherited.contains(&name.as_str()) || is_ca_var(name) || is_misspelled_backup_key(name)
+        });
+        Self::from_file_over(file, environment.settings)
+    }
+
+    fn from_file_over(file: &Path, inherited: BTreeMap<String, String>) -> Result<Self, ObjstoreError> {
+        let mut settings = inherited.clone();
+        settings.extend(Self::read_file(file)?.settings);
+        Ok(Self { settings, origin: Some((file.to_owned(), inherited)) })
+    }
+
+    /// Returns the credentials that the file holds now, or a copy if they are not from a file.
+    ///
+    /// Fails if the file names other endpoints by now, because its secrets are not meant for the old ones.
+    pub(crate) fn reread(&self) -> Result<Self, ObjstoreError> {
+        let Some((file, inherited)) = &self.origin else { return Ok(self.clone()) };
+        let latest = Self::from_file_over(file, inherited.clone())?;
+        let endpoints = Cloud::ALL.into_iter().flat_map(endpoint_vars);
+        let mut names = endpoints.chain(&["AZURE_STORAGE_ACCOUNT_NAME", STORE_URL_VAR]);
+        match names.find(|name| latest.get(name) != self.get(name)) {
+            Some(name) => Err(credentials_error(format!(
+                "{name} has changed in {}, and a running job cannot change its endpoint",
+                file.display()
+            ))),
+            None => Ok(latest),
+        }
+    }
+
+    /// Returns a digest that changes with the settings, and with the key files that they name.
+    pub(crate) fn digest(&self) -> blake3::Hash {
+        let mut hasher = blake3::Hasher::new();
+        for (name, value) in &self.settings {
+            hasher.update(name.as_bytes()).update(b"=").update(value.as_bytes()).update(b"\n");
+        }
+        for name in ["GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT"] {
+            hasher.update(&self.read_named_file(name).ok().flatten().unwrap_or_default());
+        }
+        hasher.finalize()
     }
 
     /// Reads all non-empty environment variables that start with `AWS_`, `GOOGLE_` or `AZURE_`, as well as
-    /// [`STORE_URL_VAR`] and [`INSTANCE_PROFILE_VAR`]. It reads [`BACKUP_KEY_VAR`] and [`STORE_TOKEN_VAR`]
-    /// even if they are empty, so that a secret that failed to arrive is an error.
+    /// [`STORE_URL_VAR`], [`INSTANCE_PROFILE_VAR`] and those that name trusted CAs. It reads
+    /// [`BACKUP_KEY_VAR`], its misspellings and [`STORE_TOKEN_VAR`] even if they are empty, so that a secret
+    /// that failed to arrive is an error.
     pub fn from_env() -> Self {
         let is_relevant = |name: &str| {
             Cloud::ALL.iter().any(|cloud| name.starts_with(cloud.settings_prefix()))
                 || [STORE_URL_VAR, INSTANCE_PROFILE_VAR].contains(&name)
+                || is_ca_var(name)
         };
         let settings = std::env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
             let value = value.to_string_lossy().into_owned();
-            let is_secret = name == BACKUP_KEY_VAR || name == STORE_TOKEN_VAR;
+            let is_secret =
+                name == BACKUP_KEY_VAR || name == STORE_TOKEN_VAR || is_misspelled_backup_key(&name);
             (is_secret || (is_relevant(&name) && !value.is_empty())).then_some((name, value))
         });
-        Self { settings: settings.collect() }
+        Self { settings: settings.collect(), origin: None }
     }
 
     /// Reads a file of `name = value` lines. The names are those of the environment variables, in any case.
@@ -109,6 +167,10 @@ impl Credentials {
     /// Returns [`ObjstoreError::Credentials`] if the file cannot be read, is accessible to other users, is
     /// not a regular file, exceeds 64 KiB or has a malformed line.
     pub fn from_file(path: &Path) -> Result<Self, ObjstoreError> {
+        Self::from_file_over(path, BTreeMap::new())
+    }
+
+    fn read_file(path: &Path) -> Result<Self, ObjstoreError> {
         let read_error =
             |error: std::io::Error| credentials_error(format!("cannot read {}: {error}", path.display()));
         let metadata = std::fs::metadata(path).map_err(read_error)?;
@@ -139,27 +201,73 @@ impl Credentials {
             let name = name.trim().trim_start_matches("export ").to_ascii_uppercase();
             // A misspelled name must not turn encryption or authentication off.
             let known = [BACKUP_KEY_VAR, STORE_TOKEN_VAR, STORE_URL_VAR, INSTANCE_PROFILE_VAR];
-            if name.contains("FLOTILLA") && !known.contains(&name.as_str()) {
+            let is_ours =
+                name.contains("FLOTILLA") || name == "BACKUP_KEY" || is_misspelled_backup_key(&name);
+            if is_ours && !known.contains(&name.as_str()) {
                 return Err(index + 1);
             }
             let value = value.trim().trim_matches('"');
-            settings.insert(if name == "REGION" { "AWS_REGION".to_owned() } else { name }, value.to_owned());
+            let is_aws_cli_name = name == "REGION" || name == "CA_BUNDLE";
+            settings.insert(if is_aws_cli_name { format!("AWS_{name}") } else { name }, value.to_owned());
         }
-        Ok(Self { settings })
+        Ok(Self { settings, origin: None })
     }
 
-    /// Adds or replaces one setting. Intended for tests and tools.
+    /// Adds or replaces one setting, after which the credentials follow no file. For tests and tools.
     pub fn with(mut self, name: &str, value: &str) -> Self {
         self.settings.insert(name.to_owned(), value.to_owned());
-        self
+        Self { origin: None, ..self }
     }
 
     /// Returns the encryption keys.
     ///
     /// # Errors
-    /// Returns [`ObjstoreError::Credentials`] if [`BACKUP_KEY_VAR`] is set to anything but a list of keys.
+    /// Returns [`ObjstoreError::Credentials`] if [`BACKUP_KEY_VAR`] is set to anything but a list of keys,
+    /// or if only a misspelling of it is set.
     pub fn keyring(&self) -> Result<Keyring, ObjstoreError> {
-        self.get(BACKUP_KEY_VAR).map_or_else(|| Ok(Keyring::default()), Keyring::parse)
+        if let Some(keys) = self.get(BACKUP_KEY_VAR) {
+            return Keyring::parse(keys);
+        }
+        match self.settings.keys().find(|name| is_misspelled_backup_key(name)) {
+            Some(name) => Err(credentials_error(format!(
+                "the environment variable {name} is unknown, so backups would not be encrypted; put the key \
+                 into {BACKUP_KEY_VAR}, or unset {name}"
+            ))),
+            None => Ok(Keyring::default()),
+        }
+    }
+
+    /// Returns the CAs to trust at `address`, beside those of the system.
+    pub(crate) fn root_certificates(
+        &self,
+        address: &TargetAddress,
+    ) -> Result<Vec<reqwest::Certificate>, ObjstoreError> {
+        let cloud = match address {
+            TargetAddress::Bucket { cloud, .. } => *cloud,
+            TargetAddress::MigrationStore { .. } => Cloud::S3,
+            TargetAddress::Directory { .. } => return Ok(Vec::new()),
+        };
+        let mut roots = Vec::new();
+        for name in CA_VARS.iter().filter(|var| var.0 == cloud).map(|var| var.1).chain([CA_FILE_VAR]) {
+            let Some(pem) = self.read_named_file(name)? else { continue };
+            let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem);
+            let bundle = reqwest::Certificate::from_pem_bundle(pem).unwrap_or_default();
+            if bundle.is_empty() {
+                return Err(credentials_error(format!(
+                    "the file of {name} must hold certificates in PEM format"
+                )));
+            }
+            roots.extend(bundle);
+        }
+        Ok(roots)
+    }
+
+    /// Reads the file whose path is in the setting `name`, if that is set.
+    pub(crate) fn read_named_file(&self, name: &str) -> Result<Option<Vec<u8>>, ObjstoreError> {
+        // The error omits the path, because a secret is sometimes put in its place.
+        let read_error =
+            |error| credentials_error(format!("cannot read the file that {name} names: {error}"));
+        self.get(name).filter(|path| !path.is_empty()).map(std::fs::read).transpose().map_err(read_error)
     }
 
     /// Returns the bearer token for a migration store, if one is set.
@@ -190,16 +298,23 @@ impl Credentials {
         )))
     }
 
-    fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.settings.get(name).map(String::as_str)
     }
 
-    fn is_true(&self, name: &str) -> bool {
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.get(name).is_some_and(|value| !value.is_empty())
+    }
+
+    pub(crate) fn is_true(&self, name: &str) -> bool {
         self.get(name).is_some_and(|value| matches!(value, "1") || value.eq_ignore_ascii_case("true"))
     }
 
-    fn settings_of(&self, cloud: Cloud) -> impl Iterator<Item = (&String, &String)> {
-        self.settings.iter().filter(move |(name, _)| name.starts_with(cloud.settings_prefix()))
+    /// Returns the settings of `cloud`. An empty one counts as unset.
+    pub(crate) fn settings_of(&self, cloud: Cloud) -> impl Iterator<Item = (&String, &String)> {
+        self.settings
+            .iter()
+            .filter(move |(name, value)| name.starts_with(cloud.settings_prefix()) && !value.is_empty())
     }
 
     /// Applies the settings of `cloud` to a builder of `object_store`. Names that it does not know belong to
@@ -219,8 +334,12 @@ impl Credentials {
         Some(endpoint.parse::<http::Uri>().ok()?.authority()?.to_string())
     }
 
-    /// Checks that the settings of `cloud` are well-formed and name a source of credentials.
+    /// Checks that the settings of `cloud` are well-formed.
     pub(crate) fn validate(&self, cloud: Cloud) -> Result<(), ObjstoreError> {
+        // An empty endpoint must not send the backup to the cloud's default one.
+        for name in endpoint_vars(cloud) {
+            self.get(name).map_or(Ok(()), |url| self.validate_endpoint(cloud, name, url))?;
+        }
         // `object_store` panics if a setting makes a URL or a header invalid.
         for (name, value) in self.settings_of(cloud) {
             let ends_with = |suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
@@ -236,21 +355,8 @@ impl Credentials {
                     "{name} contains an invalid character, such as a space or a line break; remove it"
                 )));
             }
-            if endpoint_vars(cloud).contains(&name.as_str()) {
-                self.validate_endpoint(cloud, name, value)?;
-            }
         }
-        let (required, alternatives) = key_vars(cloud);
-        if alternatives.iter().any(|name| self.get(name).is_some()) || self.is_true(INSTANCE_PROFILE_VAR) {
-            return Ok(());
-        }
-        match required.iter().find(|name| self.get(name).is_none()) {
-            Some(name) => Err(credentials_error(format!(
-                "{name} is not set; set it in the environment or the credentials file of every node (or, for \
-                 `backup verify` and `gc`, where the command runs)"
-            ))),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     fn validate_endpoint(&self, cloud: Cloud, name: &str, url: &str) -> Result<(), ObjstoreError> {
@@ -276,26 +382,8 @@ fn endpoint_vars(cloud: Cloud) -> &'static [&'static str] {
     }
 }
 
-/// Returns the settings that make up a key for `cloud`, and those of which each selects another way to log
-/// in.
-fn key_vars(cloud: Cloud) -> (&'static [&'static str], &'static [&'static str]) {
-    match cloud {
-        Cloud::S3 => (
-            &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
-            &[
-                "AWS_WEB_IDENTITY_TOKEN_FILE",
-                "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-                "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-            ],
-        ),
-        Cloud::Gcs => {
-            (&["GOOGLE_APPLICATION_CREDENTIALS"], &["GOOGLE_SERVICE_ACCOUNT", "GOOGLE_SERVICE_ACCOUNT_KEY"])
-        }
-        Cloud::Azure => (
-            &["AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_ACCOUNT_KEY"],
-            &["AZURE_STORAGE_SAS_TOKEN", "AZURE_CLIENT_SECRET", "AZURE_FEDERATED_TOKEN_FILE"],
-        ),
-    }
+fn is_ca_var(name: &str) -> bool {
+    CA_VARS.iter().any(|var| var.1 == name)
 }
 
 #[cfg(test)]
@@ -309,10 +397,8 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_missing_setting_and_hide_secrets() {
+    fn errors_name_invalid_setting_and_hide_secrets() {
         let cases = [
-            (Credentials::default(), "AWS_ACCESS_KEY_ID"),
-            (Credentials::default().with("AWS_ACCESS_KEY_ID", "hush"), "AWS_SECRET_ACCESS_KEY"),
             (complete().with("AWS_ENDPOINT_URL", "http://127.0.0.1:1"), "AWS_ALLOW_HTTP"),
             (complete().with("AWS_ENDPOINT_URL", "hush"), "AWS_ENDPOINT_URL"),
             (complete().with("AWS_REGION", "hush hush"), "AWS_REGION"),
@@ -328,6 +414,22 @@ mod tests {
             );
         }
         complete().validate(Cloud::S3).unwrap();
+    }
+
+    #[test]
+    fn misspelled_backup_key_is_refused_unless_the_key_is_set_too() {
+        let misspellings = "FLOTILLA_BACKUP_KEYS FLOTILA_BACKUP_KEY FLOTILLA_BAKCUP_KEY flotilla_backup_key \
+                            FLOTILLA_BACKUP_KEY_FILE FLOTILLA_ENCRYPTION_KEY";
+        for name in misspellings.split(' ') {
+            let credentials = Credentials::default().with(name, "hush");
+            let error = credentials.keyring().expect_err(name).to_string();
+            assert!(error.contains(name) && !error.contains("hush"), "{error}");
+            credentials.with(BACKUP_KEY_VAR, &"ab".repeat(32)).keyring().unwrap();
+        }
+        for name in ["FLOTILLA_KEY", "FLOTILLA_BACKUP_DIRS", "OTHER_BACKUP_KEY", BACKUP_KEY_VAR] {
+            assert!(!is_misspelled_backup_key(name), "{name}");
+        }
+        assert_eq!(Credentials::parse("FLOTILA_BACKUP_KEY=hush").unwrap_err(), 1);
     }
 
     #[test]

@@ -125,23 +125,19 @@ async fn decode_in_memory(
 
 /// Downloads `file` into `tx`, resuming at the current offset after each retryable error.
 async fn fetch(target: Target, file: ManifestFile, tx: mpsc::Sender<Result<Bytes, ObjstoreError>>) {
-    let retries = target.retries();
+    let mut retries = target.retries().start();
     let mut offset = 0;
-    let mut attempts = 0;
     loop {
         let before = offset;
-        match fetch_from(&target, &file, &mut offset, &tx).await {
-            Ok(()) => return,
-            Err(error) => {
-                // An attempt that made progress resets the retry count.
-                attempts = if offset > before { 1 } else { attempts + 1 };
-                if !error.is_retryable() || attempts > retries.retries_max {
-                    let _ = tx.send(Err(error)).await;
-                    return;
-                }
-                tokio::time::sleep(retries.delay(attempts)).await;
-            }
+        let Err(error) = fetch_from(&target, &file, &mut offset, &tx).await else { return };
+        if offset > before {
+            retries = target.retries().start();
         }
+        let Some(delay) = retries.next_delay(&error) else {
+            let _ = tx.send(Err(error)).await;
+            return;
+        };
+        tokio::time::sleep(delay).await;
     }
 }
 

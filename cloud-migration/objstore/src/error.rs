@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use flotilla_dump::{ChainError, DumpError, ManifestError};
 
+use crate::cause::Cause;
 use crate::retry::FailureClass;
 
 /// The failure of an operation on a target.
@@ -15,9 +16,10 @@ use crate::retry::FailureClass;
 /// # Request errors
 ///
 /// Any method that sends a request can fail with [`Unreachable`](Self::Unreachable), [`Busy`](Self::Busy),
-/// [`Denied`](Self::Denied), [`NoBucket`](Self::NoBucket) or [`Refused`](Self::Refused). Other docs in this
-/// crate call these *request errors*. Unless a method says otherwise, it has already retried transient
-/// failures according to its [`RetryPolicy`](crate::RetryPolicy).
+/// [`Denied`](Self::Denied), [`Misconfigured`](Self::Misconfigured), [`NoBucket`](Self::NoBucket) or
+/// [`Refused`](Self::Refused), and one that deletes also with [`Undeletable`](Self::Undeletable). Other docs
+/// in this crate call these *request errors*. Unless a method says otherwise, it has already retried
+/// transient failures according to its [`RetryPolicy`](crate::RetryPolicy).
 #[derive(thiserror::Error, Debug)]
 pub enum ObjstoreError {
     /// The target URL or the store migration id is invalid.
@@ -61,11 +63,31 @@ pub enum ObjstoreError {
         message: String,
     },
     /// The store rejected the credentials, the signature or the token.
-    #[error(
-        "{operation}: access denied ({message}); check the credentials, their permissions and \
-         the system clock"
-    )]
+    #[error("{operation}: access denied ({message}); {cause}")]
     Denied {
+        /// A description of the request.
+        operation: String,
+        /// The HTTP status and the store's error code and message.
+        message: String,
+        /// What the error code says.
+        cause: Cause,
+    },
+    /// A setting does not suit the store, such as the region or the trusted CAs.
+    #[error("{operation}: {cause} ({message})")]
+    Misconfigured {
+        /// A description of the request.
+        operation: String,
+        /// The HTTP status and the store's error code and message, or the TLS error.
+        message: String,
+        /// What the error code or the TLS error says.
+        cause: Cause,
+    },
+    /// The credentials are valid, but a policy or a retention lock forbids the deletion.
+    #[error(
+        "{operation}: the bucket forbids deletion ({message}); use credentials that may delete, or let a \
+         lifecycle rule free the space"
+    )]
+    Undeletable {
         /// A description of the request.
         operation: String,
         /// The HTTP status and the store's error code and message.
@@ -185,6 +207,21 @@ impl ObjstoreError {
         error.downcast::<Self>().unwrap_or_else(other)
     }
 
+    /// Converts the error of a request that deletes something.
+    pub(crate) fn of_deletion(self) -> Self {
+        match self {
+            Self::Denied { operation, message, cause } if cause.is_protection() => {
+                Self::Undeletable { operation, message }
+            }
+            other => other,
+        }
+    }
+
+    /// Returns true if the store may have refused a write only because its object exists.
+    pub(crate) fn may_forbid_overwrite(&self) -> bool {
+        matches!(self, Self::Denied { cause, .. } if cause.is_protection())
+    }
+
     /// Returns a stable, machine-readable error code.
     pub fn code(&self) -> &'static str {
         match self {
@@ -193,6 +230,8 @@ impl ObjstoreError {
             Self::Unreachable { .. } => "target_unreachable",
             Self::Busy { .. } => "target_busy",
             Self::Denied { .. } => "target_denied",
+            Self::Misconfigured { .. } => "target_misconfigured",
+            Self::Undeletable { .. } => "target_undeletable",
             Self::NoBucket { .. } => "target_no_bucket",
             Self::NotFound { .. } => "object_missing",
             Self::Exists { .. } => "target_exists",
@@ -239,6 +278,7 @@ impl ObjstoreError {
             E::Local { .. } | E::LocalCorrupt { .. } | E::Cancelled => true,
             E::Invalid(_) | E::Credentials(_) | E::Denied { .. } | E::NoBucket { .. } => false,
             E::NotFound { .. } | E::Exists { .. } | E::Refused { .. } | E::ManifestMismatch { .. } => false,
+            E::Misconfigured { .. } | E::Undeletable { .. } => false,
             E::Dump(error) => matches!(error, DumpError::Io { .. }),
             E::Manifest(_) | E::Chain { .. } | E::Key(_) | E::NotAuthentic { .. } => false,
             E::Directory { source, .. } => {

@@ -1,7 +1,7 @@
 //! The HTTP client for all requests, with connection pooling, idle timeouts and response size limits.
 
 use std::error::Error;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
+use crate::cause::Cause;
 use crate::retry::RequestFailure;
 use crate::target::{RequestOptions, WriteMode};
 use crate::upload::{CHUNK_BYTES, Pacer};
@@ -49,12 +50,14 @@ impl reqwest::dns::Resolve for Resolver {
     }
 }
 
-/// Separate clients for loopback hosts, which bypass any configured proxy, and for remote hosts.
+/// Separate clients for loopback and link-local hosts, which bypass any proxy, and for remote hosts.
 ///
 /// One target may need several, for example a local migration store with a remote bucket. Each client is
 /// built on first use, because building it loads all root certificates.
 #[derive(Default, Debug)]
 struct Clients {
+    /// The CAs that are trusted beside those of the system.
+    roots: Vec<reqwest::Certificate>,
     /// For `http://` on loopback. It has no root certificates, so it also works on a host without any.
     plain_loopback: OnceLock<Result<reqwest::Client, String>>,
     loopback: OnceLock<Result<reqwest::Client, String>>,
@@ -63,7 +66,7 @@ struct Clients {
 
 impl Clients {
     fn for_url(&self, url: &Url) -> Result<&reqwest::Client, RequestFailure> {
-        let is_local = is_loopback(url);
+        let is_local = is_loopback(url) || is_link_local(url.host_str().unwrap_or_default());
         let is_plain = is_local && url.scheme() == "http";
         let client = match (is_local, is_plain) {
             (true, true) => &self.plain_loopback,
@@ -78,18 +81,31 @@ impl Clients {
                 .redirect(reqwest::redirect::Policy::none())
                 .http1_only()
                 .user_agent("flotilla");
-            let builder = if is_plain { builder.tls_certs_only([]) } else { builder };
+            let builder = if is_plain {
+                builder.tls_certs_only([])
+            } else {
+                builder.tls_certs_merge(self.roots.clone())
+            };
             if is_local { builder.no_proxy() } else { builder }.build().map_err(|error| format_chain(&error))
         });
-        client
-            .as_ref()
-            .map_err(|reason| RequestFailure::no_response(format!("cannot create the HTTP client: {reason}")))
+        // Only the root certificates can make this fail, as on a host that has none.
+        client.as_ref().map_err(|reason| {
+            RequestFailure::misconfigured(
+                format!("cannot create the HTTP client: {reason}"),
+                Cause::UnknownCa,
+            )
+        })
     }
 }
 
 fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default();
     host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
+
+/// Returns true for the addresses at which clouds serve the credentials of a host or a container.
+pub fn is_link_local(host: &str) -> bool {
+    host == "metadata.google.internal" || host.parse().is_ok_and(|ip: Ipv4Addr| ip.is_link_local())
 }
 
 /// Sends single HTTP requests and classifies their failures. Retries are up to the caller. A [`Pacer`] among
@@ -129,9 +145,9 @@ impl ActivityTracker {
 }
 
 impl HttpClient {
-    /// Creates a client that sends requests over the network.
-    pub fn new(options: RequestOptions) -> Self {
-        Self { transport: Transport::Network(Arc::default()), options }
+    /// Creates a client that sends requests over the network, and trusts `roots` beside the system's CAs.
+    pub fn new(options: RequestOptions, roots: Vec<reqwest::Certificate>) -> Self {
+        Self { transport: Transport::Network(Arc::new(Clients { roots, ..Clients::default() })), options }
     }
 
     /// Creates a client that passes requests to `service`.
@@ -220,9 +236,8 @@ impl HttpClient {
             return Ok(response);
         }
         let mode = if is_create_only { WriteMode::CreateOnly } else { WriteMode::Overwrite };
-        let content_type = response.headers().get(http::header::CONTENT_TYPE).and_then(|it| it.to_str().ok());
-        let content_type = content_type.unwrap_or_default().to_ascii_lowercase();
-        Err(RequestFailure::from_response(status, &content_type, &read_body(response, activity).await?, mode))
+        let headers = response.headers().clone();
+        Err(RequestFailure::from_response(status, &headers, &read_body(response, activity).await?, mode))
     }
 }
 
@@ -285,8 +300,12 @@ pub fn install_crypto_provider() {
 /// Converts a transport error to a failure, removing the possibly presigned URL.
 pub fn transport_failure(error: reqwest::Error) -> RequestFailure {
     let address = format!("{}:0", error.url().and_then(Url::host_str).unwrap_or_default());
+    let cause = Cause::from_transport(&error).filter(|_| error.is_connect());
     let message = format_chain(&error.without_url());
-    RequestFailure::no_response(flotilla_env::dns::explain_timeout(&address, message))
+    match cause {
+        Some(cause) => RequestFailure::misconfigured(message, cause),
+        None => RequestFailure::no_response(flotilla_env::dns::explain_timeout(&address, message)),
+    }
 }
 
 /// Formats an error and its sources. The caller must first remove any URL from the error.

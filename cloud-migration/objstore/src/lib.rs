@@ -40,6 +40,9 @@
 //! * Credentials, tokens and presigned URLs never appear in errors, logs or `Debug` output.
 //! * A target that a remote caller has chosen ([`Target::open_within`]) is contacted only at an endpoint that
 //!   the credentials name, or at a URL that such an endpoint has presigned. Redirects are not followed.
+//! * An open target follows its credentials file, and never changes its endpoint.
+//! * The host's metadata service is contacted only with [`INSTANCE_PROFILE_VAR`].
+//! * Writing a backup needs no deletion and no overwrite, because a bucket may forbid both.
 //! * Downloads are streamed, and uploads hold only the requests in flight in memory.
 //!
 //! # Limits
@@ -49,7 +52,9 @@
 //!   is buffered in memory. This keeps the order of events deterministic.
 
 mod address;
+mod cause;
 mod chain;
+mod claims;
 mod cpu_limit;
 mod credentials;
 mod download;
@@ -58,6 +63,7 @@ mod error;
 mod gc;
 mod http;
 mod protocol;
+mod reloading;
 mod retry;
 mod server;
 mod target;
@@ -65,9 +71,13 @@ mod upload;
 mod verify;
 
 pub use address::{Cloud, STORE_PATH, TargetAddress};
+pub use cause::Cause;
 pub use chain::{ChainReport, RestorableRange};
+pub use claims::{Claims, Ownership, Writer};
 pub use cpu_limit::with_cpu_permit;
-pub use credentials::{Credentials, INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR, STORE_URL_VAR};
+pub use credentials::{
+    Credentials, INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR, STORE_URL_VAR, is_misspelled_backup_key,
+};
 pub use download::{DumpItem, DumpStream};
 pub use encryption::{BACKUP_KEY_VAR, BackupKey, EncryptingWriter, Keyring};
 pub use error::ObjstoreError;

@@ -44,9 +44,9 @@ impl From<ObjstoreError> for ApiError {
             ObjstoreError::NoBucket { .. } => (StatusCode::NOT_FOUND, "NoSuchBucket"),
             ObjstoreError::Exists { .. } => (StatusCode::CONFLICT, "Exists"),
             // The migration store's credentials are at fault, not the client's.
-            ObjstoreError::Denied { .. } | ObjstoreError::Credentials(_) => {
-                (StatusCode::BAD_GATEWAY, "StoreDenied")
-            }
+            ObjstoreError::Denied { .. }
+            | ObjstoreError::Misconfigured { .. }
+            | ObjstoreError::Credentials(_) => (StatusCode::BAD_GATEWAY, "StoreDenied"),
             _ => (StatusCode::BAD_REQUEST, "Refused"),
         };
         Self::new(status, code, error.to_string())
@@ -63,7 +63,7 @@ impl From<RequestFailure> for ApiError {
             FailureClass::NoSuchKey => (StatusCode::NOT_FOUND, "NoSuchKey"),
             FailureClass::NoSuchBucket => (StatusCode::NOT_FOUND, "NoSuchBucket"),
             FailureClass::AlreadyExists => (StatusCode::CONFLICT, "Exists"),
-            FailureClass::Denied => (StatusCode::BAD_GATEWAY, "StoreDenied"),
+            FailureClass::Denied | FailureClass::Misconfigured => (StatusCode::BAD_GATEWAY, "StoreDenied"),
             FailureClass::NotImplemented => (StatusCode::NOT_IMPLEMENTED, "NotImplemented"),
             FailureClass::Sealed => (StatusCode::CONFLICT, "Sealed"),
             FailureClass::Refused => (StatusCode::BAD_REQUEST, "Refused"),

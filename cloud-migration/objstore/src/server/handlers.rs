@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use flotilla_dump::MANIFEST_NAME;
-use http::header::AUTHORIZATION;
+use http::header::{AUTHORIZATION, ORIGIN};
 use rand::Rng;
 
 use super::error::ApiError;
@@ -156,20 +156,20 @@ pub async fn seal(
 }
 
 impl MigrationStore {
-    /// Checks the request's bearer token, if this migration store requires one.
+    /// Checks the request's bearer token, and that it is not from a web page.
     fn authorize(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        let Some(token) = &self.token else { return Ok(()) };
+        if headers.contains_key(ORIGIN) {
+            let detail = "a migration store does not serve web pages; send no Origin header";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, "CrossOrigin", detail));
+        }
         let presented = headers.get(AUTHORIZATION).map_or(&b""[..], |value| value.as_bytes());
-        let expected = format!("Bearer {}", token.0);
+        let expected = format!("Bearer {}", self.token.get());
         // Compare in constant time, so that timing reveals at most the token's length.
         let differ = presented.iter().zip(expected.as_bytes()).fold(0, |differ, (a, b)| differ | (a ^ b));
         if differ == 0 && presented.len() == expected.len() {
             return Ok(());
         }
-        let detail = "missing or wrong bearer token; set FLOTILLA_STORE_TOKEN in the environment or the \
-                      credentials file of every node (or, for `backup verify` and `gc`, where the command \
-                      runs)";
-        Err(ApiError::new(StatusCode::UNAUTHORIZED, "AccessDenied", detail))
+        Err(ApiError::new(StatusCode::UNAUTHORIZED, "AccessDenied", "missing or wrong bearer token"))
     }
 
     async fn ensure_exists(&self, id: &str) -> Result<(), ApiError> {

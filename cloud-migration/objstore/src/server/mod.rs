@@ -17,7 +17,9 @@
 //! * The service is stateless. Marker objects in the bucket record which store migrations exist and which are
 //!   sealed, so the service can be restarted at any time and can run as several instances.
 //! * A store migration id is 128 random bits and acts as a capability: URLs are issued only for keys under
-//!   `<prefix>/<id>/`. If a bearer token is configured, every request must also carry it.
+//!   `<prefix>/<id>/`. Every request must also carry the bearer token.
+//! * A request with an `Origin` is refused, because no client is a web page. Any `Host` is accepted, because
+//!   a proxy may have any name, and a page that rebinds its own name to the store lacks the token.
 //! * Dump data never passes through the service.
 //! * A sealed store migration is read-only. Sealing cannot revoke URLs that were already issued; they stay
 //!   valid until they expire.
@@ -38,8 +40,9 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::address::{Cloud, STORE_PATH, TargetAddress};
-use crate::credentials::Credentials;
+use crate::credentials::{Credentials, STORE_TOKEN_VAR};
 use crate::error::ObjstoreError;
+use crate::reloading::Reloading;
 use crate::target::{Location, RequestOptions, Target};
 
 /// The capacity of each cache of store migration ids. On a miss, the marker object is looked up in the
@@ -75,27 +78,19 @@ impl ServerOptions {
 pub struct MigrationStore {
     target: Target,
     url_ttl: Duration,
-    token: Option<Token>,
+    /// The bearer token that clients must present.
+    token: Reloading<String>,
     known_ids: Mutex<BTreeSet<String>>,
     sealed_ids: Mutex<BTreeSet<String>>,
 }
 
-/// The bearer token that clients must present. `Debug` output omits it.
-struct Token(String);
-
-impl std::fmt::Debug for Token {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Token")
-    }
-}
-
 impl MigrationStore {
-    /// Creates a migration store without contacting the bucket. If `credentials` contain a store token,
-    /// clients must present it.
+    /// Creates a migration store without contacting the bucket. Clients must present the store token of
+    /// `credentials`.
     ///
     /// # Errors
     /// Returns [`ObjstoreError::Invalid`] if `options.bucket` is not a valid `s3://` URL, and
-    /// [`ObjstoreError::Credentials`] if the credentials are incomplete or invalid.
+    /// [`ObjstoreError::Credentials`] if the credentials lack a store token, or are incomplete or invalid.
     pub fn new(options: &ServerOptions, credentials: &Credentials) -> Result<Self, ObjstoreError> {
         let location = Location { url: options.bucket.clone(), ..Location::default() };
         let TargetAddress::Bucket { cloud: Cloud::S3, .. } = location.url.parse()? else {
@@ -106,7 +101,7 @@ impl MigrationStore {
             ));
         };
         let target = Target::with_credentials(&location, credentials, options.requests)?;
-        let token = credentials.store_token().map(|token| Token(token.to_owned()));
+        let token = Reloading::new(credentials, required_token)?;
         let url_ttl = options.url_ttl;
         Ok(Self { target, url_ttl, token, known_ids: Mutex::default(), sealed_ids: Mutex::default() })
     }
@@ -127,6 +122,18 @@ impl MigrationStore {
             .layer(axum::extract::DefaultBodyLimit::max(REQUEST_BYTES_MAX))
             .with_state(Arc::new(self))
     }
+}
+
+fn required_token(credentials: &Credentials) -> Result<String, ObjstoreError> {
+    let problem = match credentials.store_token() {
+        None => "is not set",
+        Some("") => "is empty",
+        Some(token) => return Ok(token.to_owned()),
+    };
+    Err(ObjstoreError::Credentials(format!(
+        "{STORE_TOKEN_VAR} {problem}, and without a token anyone who reaches the port could use the bucket; \
+         create one with `openssl rand -hex 32`, and give it to the migration store and to every node"
+    )))
 }
 
 /// Caches `id`, first clearing the cache if it is full. That is safe because the bucket is authoritative.

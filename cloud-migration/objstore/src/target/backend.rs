@@ -30,7 +30,8 @@ pub trait Backend: std::fmt::Debug + Send + Sync {
     /// Returns an object's metadata, or `None` if the object or the bucket does not exist.
     async fn head(&self, key: &str) -> Result<Option<ObjectMeta>, ObjstoreError>;
 
-    /// Deletes an object. Succeeds if the object does not exist.
+    /// Deletes an object. Succeeds if the object does not exist, and fails with
+    /// [`ObjstoreError::Undeletable`] if the bucket forbids it.
     async fn delete(&self, key: &str) -> Result<(), ObjstoreError>;
 
     /// Lists all objects whose keys start with `prefix`, sorted by key. In a directory, only files that are

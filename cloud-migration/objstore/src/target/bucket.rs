@@ -6,14 +6,14 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
-use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::azure::AzureConfigKey;
 use object_store::list::{PaginatedListOptions, PaginatedListResult, PaginatedListStore};
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
-use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode};
 
 use super::connector::{Connector, Route, Streamed};
+use super::login::{self, no_retries};
 use super::store::StoreClient;
 use super::{Backend, Download, ListedObject, ListedUpload, ObjectMeta, S3Op, StoredBytes, WriteMode};
 use crate::address::Cloud;
@@ -58,10 +58,6 @@ impl std::fmt::Debug for Bucket {
     }
 }
 
-fn no_retries() -> RetryConfig {
-    RetryConfig { max_retries: 0, ..RetryConfig::default() }
-}
-
 impl Bucket {
     /// Opens the bucket `name`, whichever bucket the settings name. No request is sent.
     pub(super) fn open(
@@ -72,49 +68,34 @@ impl Bucket {
         http: HttpClient,
         host: String,
     ) -> Result<Self, ObjstoreError> {
-        credentials.validate(cloud)?;
         crate::http::install_crypto_provider();
         let connector = |route| Connector { http: http.clone(), route };
-        // Discard the `object_store` error, because it may quote a secret value.
-        let invalid = |_: object_store::Error| {
-            ObjstoreError::Credentials(format!(
-                "the {}* settings are invalid; check the account, the key and any file that they name",
-                cloud.settings_prefix()
-            ))
-        };
-        // The builders share no trait. The first client only lends its source of credentials to the second.
-        macro_rules! build {
-            ($builder:expr, |$keys:ident| $route:expr) => {{
-                let builder = $builder.with_retry(no_retries());
-                let first = builder.clone().with_http_connector(connector(Route::Credentials)).build();
-                let $keys = first.map_err(invalid)?.credentials().clone();
-                let builder = builder.with_credentials($keys.clone());
-                builder.with_http_connector(connector($route)).build().map_err(invalid)?
-            }};
-        }
+        let invalid = |_: object_store::Error| login::invalid_settings(cloud);
         let mut presigner = Presigner::None;
         let client: Box<dyn Client> = match cloud {
             Cloud::S3 => {
-                let builder =
-                    credentials.configure(cloud, AmazonS3Builder::new(), AmazonS3Builder::with_config);
+                let keys = login::provider(cloud, name, credentials, &http, login::s3)?;
+                let builder = login::s3_builder(credentials, name).with_credentials(keys.clone());
                 // The signature covers the body through its MD5, which is computed off the runtime's threads.
                 let builder = builder.with_unsigned_payload(true).with_disable_bulk_delete(true);
                 let region = builder.get_config_value(&AmazonS3ConfigKey::Region);
                 let region = region.unwrap_or_else(|| "us-east-1".to_owned());
-                let client = build!(builder.with_bucket_name(name), |keys| Route::S3 { keys, region });
+                let builder = builder.with_http_connector(connector(Route::S3 { keys, region }));
+                let client = builder.build().map_err(invalid)?;
                 presigner = Presigner::Keys(client.clone());
                 Box::new(client)
             }
             Cloud::Gcs => {
-                let builder = GoogleCloudStorageBuilder::new();
-                let builder = credentials.configure(cloud, builder, GoogleCloudStorageBuilder::with_config);
-                Box::new(build!(builder.with_bucket_name(name), |keys| Route::Gcs))
+                let keys = login::provider(cloud, name, credentials, &http, login::gcs)?;
+                let builder = login::gcs_builder(credentials, name).with_credentials(keys);
+                Box::new(builder.with_http_connector(connector(Route::Gcs)).build().map_err(invalid)?)
             }
             Cloud::Azure => {
-                let builder = MicrosoftAzureBuilder::new();
-                let builder = credentials.configure(cloud, builder, MicrosoftAzureBuilder::with_config);
+                let keys = login::provider(cloud, name, credentials, &http, login::azure)?;
+                let builder = login::azure_builder(credentials, name).with_credentials(keys.clone());
                 let account = builder.get_config_value(&AzureConfigKey::AccountName).unwrap_or_default();
-                Box::new(build!(builder.with_container_name(name), |keys| Route::Azure { keys, account }))
+                let builder = builder.with_http_connector(connector(Route::Azure { keys, account }));
+                Box::new(builder.build().map_err(invalid)?)
             }
         };
         Ok(Self { client, presigner, http, host, prefix: prefix.to_owned() })
@@ -204,6 +185,19 @@ impl Bucket {
         written.e_tag.ok_or_else(RequestFailure::invalid_response)
     }
 
+    async fn head_once(&self, key: &str) -> Result<object_store::ObjectMeta, RequestFailure> {
+        let path = self.path(key)?;
+        match self.client.head(&path).await.map_err(RequestFailure::from) {
+            // The cause is in the body, which only the response to a GET has.
+            Err(failure) if failure.lacks_code() => {
+                let mut options = GetOptions::default();
+                options.extensions.insert(Streamed);
+                Ok(self.client.get_opts(&path, options).await?.meta)
+            }
+            other => other,
+        }
+    }
+
     /// Checks that the bucket exists and that the credentials allow listing it.
     pub(crate) async fn check_listable(&self) -> Result<(), ObjstoreError> {
         self.list_page("probe-", None).await.map(drop)
@@ -257,8 +251,7 @@ impl Backend for Bucket {
     }
 
     async fn head(&self, key: &str) -> Result<Option<ObjectMeta>, ObjstoreError> {
-        let head = || async move { Ok(self.client.head(&self.path(key)?).await?) };
-        match self.send(S3Op::Head, key, head).await {
+        match self.send(S3Op::Head, key, || self.head_once(key)).await {
             Ok(found) => Ok(Some(ObjectMeta { length: found.size, etag: found.e_tag.unwrap_or_default() })),
             // A HEAD response has no body with an error code, so a missing bucket looks like this too.
             Err(ObjstoreError::NotFound { .. }) => Ok(None),
@@ -270,7 +263,7 @@ impl Backend for Bucket {
         let delete = || async move { Ok(self.client.delete(&self.path(key)?).await?) };
         match self.send(S3Op::Delete, key, delete).await {
             Err(ObjstoreError::NotFound { .. }) => Ok(()),
-            other => other,
+            other => other.map_err(ObjstoreError::of_deletion),
         }
     }
 
@@ -304,7 +297,7 @@ impl Backend for Bucket {
     }
 
     async fn abort_upload(&self, key: &str, upload: &str) -> Result<(), ObjstoreError> {
-        self.abort_multipart(key, upload).await
+        self.abort_multipart(key, upload).await.map_err(ObjstoreError::of_deletion)
     }
 
     fn bucket(&self) -> Option<&Bucket> {

@@ -17,9 +17,26 @@ use object_store::azure::{AzureAuthorizer, AzureCredentialProvider};
 use object_store::client::{self, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody};
 
 use super::store::StoreClient;
-use crate::http::{HttpClient, transport_failure};
+use crate::cause::Cause;
+use crate::http::{HttpClient, is_link_local, transport_failure};
 use crate::retry::{FailureClass, RequestFailure};
 use crate::upload::{PACER, run_blocking};
+
+/// The error codes of services that issue credentials which an error may quote.
+const LOGIN_ERROR_CODES: [&str; 12] = [
+    "AccessDenied",
+    "ExpiredTokenException",
+    "IDPRejectedClaim",
+    "InvalidIdentityToken",
+    "RegionDisabledException",
+    "invalid_client",
+    "invalid_grant",
+    "invalid_request",
+    "invalid_target",
+    "unauthorized_client",
+    "NOT_FOUND",
+    "PERMISSION_DENIED",
+];
 
 /// A request extension that marks the download of an object. All other responses are buffered and bounded.
 #[derive(Clone, Copy)]
@@ -36,8 +53,8 @@ pub enum Route {
     Azure { keys: AzureCredentialProvider, account: String },
     /// To the bucket, at a URL that the migration store presigns for each request.
     Presigned(Arc<StoreClient>),
-    /// To a service that issues credentials.
-    Credentials,
+    /// To a service that issues credentials. Only the operator's opt-in allows the host's metadata service.
+    Credentials { may_ask_metadata: bool },
 }
 
 /// The HTTP client that `object_store` is given.
@@ -70,7 +87,7 @@ impl Connector {
                 let presigned = store.presign(request.method(), request.uri()).await?;
                 *request.uri_mut() = presigned;
             }
-            Route::Credentials => return self.fetch_credentials(request).await,
+            Route::Credentials { .. } => return Ok(self.fetch_credentials(request).await?.map(Into::into)),
         }
         if request.extensions().get::<Streamed>().is_some() {
             let response: http::Response<reqwest::Body> = self.http.send_streaming(request).await?.into();
@@ -103,6 +120,8 @@ impl Connector {
         match &self.route {
             Route::S3 { keys, region } if is_signed => {
                 let key = keys.get_credential().await?;
+                // The credentials may have been replaced since the first signature.
+                request.headers_mut().remove("x-amz-security-token");
                 AwsAuthorizer::new(&key, "s3", region)
                     .with_sign_payload(false)
                     .try_authorize(&mut request, None)?;
@@ -117,20 +136,80 @@ impl Connector {
         Ok(request.map(|_| body))
     }
 
-    /// The service's error must neither pass for the bucket's, as a 404 would, nor be quoted.
-    async fn fetch_credentials(&self, request: http::Request<Bytes>) -> Result<HttpResponse, RequestFailure> {
+    /// Sends a request to a service that issues credentials. The service's error must neither pass for the
+    /// bucket's, as a 404 would, nor be quoted, because it may repeat a token.
+    pub async fn fetch_credentials(
+        &self,
+        request: http::Request<Bytes>,
+    ) -> Result<http::Response<Bytes>, RequestFailure> {
+        let host = request.uri().host().unwrap_or_default();
+        let context = format!("cannot fetch credentials from {host}");
+        if is_for_metadata_service(&request)
+            && !matches!(self.route, Route::Credentials { may_ask_metadata: true })
+        {
+            let message = format!("{context}, which is the host's metadata service");
+            return Err(RequestFailure::denied(message, Cause::MetadataService));
+        }
         let failure = match self.http.send(request).await {
-            Ok(response) => return Ok(response.map(Into::into)),
+            Ok(response) => return Ok(response),
             Err(failure) => failure,
         };
-        Err(RequestFailure {
-            class: if failure.class == FailureClass::Busy { failure.class } else { FailureClass::Denied },
-            message: "cannot fetch credentials to sign the request".to_owned(),
-            no_response: failure.no_response,
+        let is_transport = failure.no_response || failure.class == FailureClass::Misconfigured;
+        let message = match &failure.response {
+            Some((status, code)) if LOGIN_ERROR_CODES.contains(&code.as_str()) => {
+                format!("{context}: {} {code}", status.as_str())
+            }
+            Some((status, _)) => format!("{context}: {}", status.as_str()),
+            None if is_transport => format!("{context}: {}", failure.message),
+            None => context,
+        };
+        Err(match is_transport || failure.class == FailureClass::Busy {
+            true => RequestFailure { message, response: None, ..failure },
+            false => RequestFailure::denied(message, Cause::Login),
         })
     }
 }
 
+/// Recognizes a request to a metadata service by its address, or by the header that each cloud requires. The
+/// agents of ECS and EKS are link-local too, but they serve the identity of the container that names them.
+fn is_for_metadata_service(request: &http::Request<Bytes>) -> bool {
+    const HEADERS: [&str; 3] = ["x-aws-ec2-metadata-token-ttl-seconds", "metadata-flavor", "metadata"];
+    let host = request.uri().host().unwrap_or_default();
+    HEADERS.iter().any(|name| request.headers().contains_key(*name))
+        || (is_link_local(host) && !host.starts_with("169.254.170."))
+}
+
 fn wrap(failure: RequestFailure) -> HttpError {
     HttpError::new(HttpErrorKind::Unknown, failure)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::target::RequestOptions;
+
+    /// The requests go to an in-process service, and so reach no network.
+    #[tokio::test]
+    async fn metadata_service_is_asked_only_with_the_opt_in() {
+        let respond = |_| async { Ok::<_, std::io::Error>(http::Response::new(Bytes::new())) };
+        let service = crate::InProcessService::new(tower::service_fn(respond));
+        let http = HttpClient::in_process(service, RequestOptions::default());
+        for (host, header, is_metadata) in [
+            ("a.invalid", "x-aws-ec2-metadata-token-ttl-seconds", true),
+            ("a.invalid", "Metadata-Flavor", true),
+            ("a.invalid", "Metadata", true),
+            ("169.254.0.1", "accept", true),
+            ("169.254.170.1", "authorization", false),
+            ("a.invalid", "accept", false),
+        ] {
+            for may_ask_metadata in [false, true] {
+                let connector =
+                    Connector { http: http.clone(), route: Route::Credentials { may_ask_metadata } };
+                let request = http::Request::get(format!("http://{host}/")).header(header, "1");
+                let fetched = connector.fetch_credentials(request.body(Bytes::new()).unwrap()).await;
+                let expected = (is_metadata && !may_ask_metadata).then_some(Cause::MetadataService);
+                assert_eq!(fetched.err().map(|failure| failure.cause), expected, "{host} {header}");
+            }
+        }
+    }
 }

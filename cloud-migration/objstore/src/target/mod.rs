@@ -14,6 +14,8 @@ mod bucket;
 mod cleanup;
 mod connector;
 mod directory;
+mod external_account;
+mod login;
 mod multipart;
 mod objects;
 mod presign;
@@ -224,7 +226,7 @@ impl Target {
             crate::address::validate_id(external)?;
             *id = Some(external.clone());
         }
-        let http = HttpClient::new(options);
+        let http = HttpClient::new(options, credentials.root_certificates(&address)?);
         let backend: Arc<dyn Backend> = match &address {
             TargetAddress::Bucket { cloud, bucket, prefix } => {
                 let host = credentials.host(*cloud).unwrap_or_else(|| UNKNOWN_HOST.to_owned());
@@ -234,7 +236,7 @@ impl Target {
                 Arc::new(Directory::new(path.clone(), roots, options.idle_timeout))
             }
             TargetAddress::MigrationStore { base, id } => {
-                let store = StoreClient::new(base, id.clone(), credentials.store_token(), http.clone())?;
+                let store = StoreClient::new(base, id.clone(), credentials, http.clone())?;
                 Arc::new(Bucket::behind(store, http))
             }
         };

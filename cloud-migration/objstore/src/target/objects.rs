@@ -27,8 +27,18 @@ impl Target {
         mode: WriteMode,
     ) -> BoxFuture<'a, Result<(), ObjstoreError>> {
         Box::pin(async move {
-            let bytes = self.keys.encrypt(key, bytes).await?;
-            self.put_stored(key, StoredBytes(bytes), mode).await
+            let stored = self.keys.encrypt(key, bytes.clone()).await?;
+            match self.put_stored(key, StoredBytes(stored), mode).await {
+                // A bucket that forbids overwrites also refuses to repeat a write.
+                Err(error) if error.may_forbid_overwrite() => match self.get(key).await {
+                    Ok(_) if mode == WriteMode::CreateOnly => {
+                        Err(ObjstoreError::Exists { key: key.to_owned() })
+                    }
+                    Ok(found) if found == bytes => Ok(()),
+                    _ => Err(error),
+                },
+                other => other,
+            }
         })
     }
 
@@ -64,8 +74,8 @@ impl Target {
         self.retries.run(read).await
     }
 
-    /// Checks that the target holds no dump yet and that the credentials allow listing, writing, reading and
-    /// deleting.
+    /// Checks that the target holds no dump yet and that the credentials allow listing, writing and
+    /// reading.
     ///
     /// Before [`Self::register`], a migration store has no objects for this cloud migration, so only its
     /// status endpoint is queried.
@@ -83,6 +93,7 @@ impl Target {
     }
 
     /// Writes a test object, checks that a create-only write cannot replace it, reads it back and deletes it.
+    /// In a bucket that forbids deletion, the object stays.
     ///
     /// # Errors
     /// Returns [`ObjstoreError::Refused`] if the store lacks create-only writes, [`ObjstoreError::Mismatch`]
@@ -93,7 +104,10 @@ impl Target {
         self.put(&probe, written.clone(), WriteMode::Overwrite).await?;
         let replaced = self.put(&probe, Bytes::from_static(b"replaced"), WriteMode::CreateOnly).await;
         let read = self.get(&probe).await;
-        self.delete(&probe).await?;
+        match self.delete(&probe).await {
+            Err(ObjstoreError::Undeletable { .. }) => {}
+            other => other?,
+        }
         match replaced {
             Err(ObjstoreError::Exists { .. }) => {}
             Ok(()) | Err(ObjstoreError::Refused { class: FailureClass::NotImplemented, .. }) => {

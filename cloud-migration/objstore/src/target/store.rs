@@ -12,12 +12,14 @@ use serde::de::DeserializeOwned;
 
 use super::{S3Op, Target};
 use crate::address::STORE_PATH;
+use crate::credentials::Credentials;
 use crate::error::ObjstoreError;
 use crate::http::HttpClient;
 use crate::protocol::{
     CompleteRequest, CompleteResponse, CreateMigrationResponse, MultipartRequest, MultipartResponse,
     UrlRequest, UrlResponse,
 };
+use crate::reloading::Reloading;
 use crate::retry::{FailureClass, RequestFailure};
 
 /// The number of part URLs requested at a time. A larger batch would risk expiring before it is used.
@@ -29,7 +31,7 @@ pub struct StoreClient {
     http: HttpClient,
     base: String,
     id: Option<String>,
-    token: Option<HeaderValue>,
+    token: Reloading<Option<HeaderValue>>,
     /// Presigned part URLs that have not been used yet, by upload id and part number.
     part_urls: Mutex<BTreeMap<(String, u32), Url>>,
 }
@@ -44,7 +46,7 @@ impl StoreClient {
     pub fn new(
         base: &str,
         id: Option<String>,
-        token: Option<&str>,
+        credentials: &Credentials,
         http: HttpClient,
     ) -> Result<Self, ObjstoreError> {
         let header = |token: &str| {
@@ -54,7 +56,7 @@ impl StoreClient {
             value.set_sensitive(true);
             Ok::<_, ObjstoreError>(value)
         };
-        let token = token.map(header).transpose()?;
+        let token = Reloading::new(credentials, move |latest| latest.store_token().map(header).transpose())?;
         Ok(Self { http, base: base.to_owned(), id, token, part_urls: Mutex::default() })
     }
 
@@ -84,8 +86,8 @@ impl StoreClient {
             .map_err(|_| RequestFailure::refused("cannot encode the request as JSON"))?;
         let mut request = crate::http::request(method, &url, Bytes::from(json))?;
         request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        if let Some(token) = &self.token {
-            request.headers_mut().insert(AUTHORIZATION, token.clone());
+        if let Some(token) = self.token.get() {
+            request.headers_mut().insert(AUTHORIZATION, token);
         }
         let response = self.http.send(request).await?;
         serde_json::from_slice(response.body()).map_err(|_| {

@@ -26,10 +26,18 @@ impl OpenUpload<'_> {
         let part_bytes = uploader.part_bytes(job);
         let file = CheckedFile::open(file, job, part_bytes).await?;
         let upload = FileUpload { uploader, bucket, job, file, part_bytes, events };
-        let (etag, reused_bytes) = if uploader.is_multipart(job) {
-            Box::pin(upload.put_multipart()).await?
+        let sent = if uploader.is_multipart(job) {
+            Box::pin(upload.put_multipart()).await
         } else {
-            (upload.put_single().await?, 0)
+            upload.put_single().await.map(|etag| (etag, 0))
+        };
+        let (etag, reused_bytes) = match sent {
+            // An attempt whose response was lost may have created the object.
+            Err(error) if error.may_forbid_overwrite() => match Box::pin(uploader.existing_etag(job)).await {
+                Ok(Some(etag)) => (etag, 0),
+                _ => return Err(error),
+            },
+            other => other?,
         };
         Ok(UploadedObject { etag, length: job.length, reused_bytes })
     }
@@ -215,32 +223,21 @@ impl FileUpload<'_> {
     /// Uploads a part of `upload`, or else the whole file, and returns its ETag. Retries as [`crate::retry`]
     /// describes, and also lowers the concurrency limit when the store is busy.
     async fn put_with_retries(&self, upload: Option<&str>, number: u32) -> Result<String, PartError> {
-        let retries = self.uploader.target.retries();
-        let mut attempts = 0;
-        let mut was_denied = false;
+        let mut retries = self.uploader.target.retries().start();
         loop {
             let failure = match self.put_once(upload, number).await {
                 Err(PartError::Store(failure)) => failure,
                 other => return other,
             };
-            attempts += 1;
-            let retryable = match failure.class {
-                FailureClass::Busy => {
-                    self.uploader.concurrency.shrink();
-                    true
-                }
-                FailureClass::ChecksumMismatch => true,
-                FailureClass::Denied => !std::mem::replace(&mut was_denied, true),
-                _ => false,
-            };
-            if !retryable || attempts > retries.retries_max {
-                return Err(PartError::Store(failure));
+            if failure.class == FailureClass::Busy {
+                self.uploader.concurrency.shrink();
             }
+            let Some(delay) = retries.next_delay(&failure) else { return Err(PartError::Store(failure)) };
             self.events.retried(failure.class);
             tracing::debug!(key = self.job.key, number, error = failure.message, "PUT failed, retrying");
             // An expired URL does not indicate overload, so retry it without a delay.
             if failure.class != FailureClass::Denied {
-                tokio::time::sleep(retries.delay(attempts)).await;
+                tokio::time::sleep(delay).await;
             }
         }
     }
@@ -269,8 +266,8 @@ impl FileUpload<'_> {
         etags: &BTreeMap<u32, String>,
     ) -> Result<AttemptOutcome, ObjstoreError> {
         let op = S3Op::Complete { upload };
-        let retries = self.uploader.target.retries();
-        for attempts in 1.. {
+        let mut retries = self.uploader.target.retries().start();
+        loop {
             let failure = match self.bucket.complete_upload(&self.job.key, upload, etags).await {
                 Ok(etag) => {
                     self.check_object().await?;
@@ -278,19 +275,17 @@ impl FileUpload<'_> {
                 }
                 Err(failure) => failure,
             };
-            match failure.class {
-                FailureClass::Busy | FailureClass::Denied if attempts <= retries.retries_max => {
-                    self.events.retried(failure.class);
-                    tokio::time::sleep(retries.delay(attempts)).await;
-                }
-                // Either an earlier attempt succeeded and its response was lost, or the store lost parts.
-                FailureClass::NoSuchUpload | FailureClass::NoSuchKey | FailureClass::ChecksumMismatch => {
-                    return self.check_already_completed(AttemptOutcome::NotCompleted(failure)).await;
-                }
-                _ => return Err(self.to_error(failure, &op)),
+            // Either an earlier attempt succeeded and its response was lost, or the store lost parts.
+            if matches!(
+                failure.class,
+                FailureClass::NoSuchUpload | FailureClass::NoSuchKey | FailureClass::ChecksumMismatch
+            ) {
+                return self.check_already_completed(AttemptOutcome::NotCompleted(failure)).await;
             }
+            let Some(delay) = retries.next_delay(&failure) else { return Err(self.to_error(failure, &op)) };
+            self.events.retried(failure.class);
+            tokio::time::sleep(delay).await;
         }
-        unreachable!("the retry loop always returns")
     }
 
     /// Distinguishes an upload that was already completed, whose object exists, from one that the store lost.

@@ -238,7 +238,7 @@ async fn migration_store_requires_token_and_urls_expire() {
     let dir = tempfile::tempdir().unwrap();
     let late = Fault::Delay(URL_TTL + Duration::from_secs(1));
     let proxy = proxy::start(&server.endpoint(), late.in_first(1, |request| request.part() == Some(2))).await;
-    let url = start_migration_store(&proxy.endpoint, URL_TTL, Some("open sesame")).await;
+    let url = start_migration_store(&proxy.endpoint, URL_TTL).await;
     let mut location = Location { url: url.clone(), ..Location::default() };
     let with = |token: &str, location: &Location| {
         let credentials =
@@ -247,8 +247,8 @@ async fn migration_store_requires_token_and_urls_expire() {
     };
     let error = with("wrong", &location).register().await.unwrap_err();
     assert_eq!((error.code(), error.is_retryable()), ("target_denied", false), "{error}");
-    location.external_id = with("open sesame", &location).register().await.unwrap();
-    let target = with("open sesame", &location);
+    location.external_id = with(crate::support::STORE_TOKEN, &location).register().await.unwrap();
+    let target = with(crate::support::STORE_TOKEN, &location);
     // The late part is small, so that the server does not reset the connection when it refuses it.
     let events = recorder();
     upload_and_verify(
@@ -259,9 +259,11 @@ async fn migration_store_requires_token_and_urls_expire() {
     .await;
     assert!(events.retries.lock().contains(&flotilla_objstore::FailureClass::Denied), "no URL expired");
     let other = Location { external_id: Some("0".repeat(32)), ..location };
-    let has_manifest = with("open sesame", &other).has_manifest().await.unwrap_or(false);
+    let has_manifest = with(crate::support::STORE_TOKEN, &other).has_manifest().await.unwrap_or(false);
     assert!(!has_manifest);
-    assert!(with("open sesame", &other).put("x", "x".into(), WriteMode::Overwrite).await.is_err());
+    assert!(
+        with(crate::support::STORE_TOKEN, &other).put("x", "x".into(), WriteMode::Overwrite).await.is_err()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,9 +5,10 @@ use std::time::Duration;
 use crate::support::proxy::{self, Fault};
 use crate::support::seaweed::Seaweed;
 use crate::support::{
-    BUCKET, credentials, fake_s3, fast_retries, open_url, random_bytes, start_migration_store,
+    BUCKET, STORE_TOKEN, credentials, fake_s3, fast_retries, open_url, random_bytes, start_migration_store,
+    store_token,
 };
-use flotilla_objstore::{Credentials, Location, MigrationStore, ServerOptions, Target};
+use flotilla_objstore::{Location, MigrationStore, STORE_TOKEN_VAR, ServerOptions, Target};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -22,12 +23,14 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 async fn idle_connections_do_not_block_clients() {
     let fake = fake_s3::start().await;
     let options = ServerOptions::new(format!("s3://{BUCKET}/store"));
-    let store = MigrationStore::new(&options, &credentials(&fake.endpoint)).unwrap();
+    let store =
+        MigrationStore::new(&options, &credentials(&fake.endpoint).with(STORE_TOKEN_VAR, STORE_TOKEN))
+            .unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let stop = CancellationToken::new();
     let serving = tokio::spawn(store.serve(listener, stop.clone()));
-    let client = open_url(&format!("http://{address}"), &Credentials::default());
+    let client = open_url(&format!("http://{address}"), &store_token());
 
     let request = "POST /api/v2/migration HTTP/1.1\r\ncontent-length: 2\r\n\r\n{";
     let mut idle_connections = Vec::new();
@@ -56,8 +59,8 @@ async fn read_only_store_credentials_fail_preflight() {
         _ => Fault::Pass,
     };
     let proxy = proxy::start(&fake.endpoint, read_only).await;
-    let url = start_migration_store(&proxy.endpoint, Duration::from_secs(60), None).await;
-    let target = open_url(&url, &Credentials::default());
+    let url = start_migration_store(&proxy.endpoint, Duration::from_secs(60)).await;
+    let target = open_url(&url, &store_token());
     let error = target.check_writable().await.unwrap_err();
     assert_eq!((error.code(), error.is_retryable()), ("target_denied", false), "{error}");
 }
@@ -66,9 +69,28 @@ async fn read_only_store_credentials_fail_preflight() {
 async fn http_request(method: Method, url: &str, body: Vec<u8>) -> (String, Value) {
     let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
     let request = client.request(method, url).header("content-type", "application/json").body(body);
+    // A presigned URL needs no token.
+    let request = if url.contains("/api/v2/") { request.bearer_auth(STORE_TOKEN) } else { request };
     let response = request.send().await.unwrap().error_for_status().unwrap();
     let etag = response.headers().get("etag").map_or("", |etag| etag.to_str().unwrap()).to_owned();
     (etag, serde_json::from_slice(&response.bytes().await.unwrap()).unwrap_or_default())
+}
+
+#[tokio::test]
+async fn web_page_gets_no_url_under_any_host_name() {
+    let fake = fake_s3::start().await;
+    let store = start_migration_store(&fake.endpoint, Duration::from_secs(60)).await;
+    let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
+    let create = || client.post(format!("{store}/api/v2/migration")).header("host", "page.invalid");
+    for (request, status) in [
+        (create(), 401),
+        (create().header("origin", "http://page.invalid"), 403),
+        (create().header("origin", "null").bearer_auth(STORE_TOKEN), 403),
+    ] {
+        assert_eq!(request.send().await.unwrap().status().as_u16(), status);
+    }
+    assert!(fake.log.lock().is_empty());
+    assert!(create().bearer_auth(STORE_TOKEN).send().await.unwrap().status().is_success());
 }
 
 #[tokio::test]
@@ -85,13 +107,14 @@ async fn registration_survives_lost_response() {
 #[tokio::test]
 async fn oversized_upload_id_is_rejected() {
     let fake = fake_s3::start().await;
-    let store = start_migration_store(&fake.endpoint, Duration::from_secs(60), None).await;
+    let store = start_migration_store(&fake.endpoint, Duration::from_secs(60)).await;
     let created = http_request(Method::POST, &format!("{store}/api/v2/migration"), Vec::new()).await.1;
     let url = format!("{store}/api/v2/migration/{}/multipart", created["id"].as_str().unwrap());
     let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
     for (bytes, status) in [(1024, 200), (1025, 400), (0, 400)] {
         let body = json!({ "part_count": 2, "multipart_upload_id": "a".repeat(bytes) }).to_string();
-        let request = client.put(&url).header("content-type", "application/json").body(body);
+        let request =
+            client.put(&url).bearer_auth(STORE_TOKEN).header("content-type", "application/json").body(body);
         assert_eq!(request.send().await.unwrap().status().as_u16(), status, "{bytes} bytes");
     }
 }
@@ -101,7 +124,7 @@ async fn other_web_servers_fail_preflight() {
     let fake = fake_s3::start().await;
     for status in [200, 400, 404, 501] {
         let server = proxy::start(&fake.endpoint, move |_| Fault::Status(status, "Hello")).await;
-        let target = open_url(&server.endpoint, &Credentials::default());
+        let target = open_url(&server.endpoint, &store_token());
         assert!(target.check_writable().await.is_err(), "{status}");
     }
 }
@@ -109,11 +132,11 @@ async fn other_web_servers_fail_preflight() {
 #[tokio::test]
 async fn upload_is_created_despite_a_busy_store_and_may_have_the_maximum_of_parts() {
     let fake = fake_s3::start().await;
-    let store = start_migration_store(&fake.endpoint, Duration::from_secs(60), None).await;
+    let store = start_migration_store(&fake.endpoint, Duration::from_secs(60)).await;
     let fail_first_create = Fault::Status(503, "SlowDown").in_first(1, |it| it.path.ends_with("/multipart"));
     let proxy = proxy::start(&store, fail_first_create).await;
     let mut location = Location { url: proxy.endpoint.clone(), ..Location::default() };
-    let open = |at: &Location| Target::with_credentials(at, &Credentials::default(), fast_retries()).unwrap();
+    let open = |at: &Location| Target::with_credentials(at, &store_token(), fast_retries()).unwrap();
     location.external_id = open(&location).register().await.unwrap();
     let target = open(&location);
     let upload = target.bucket().unwrap().create_upload("large.kvd", 10_000).await.unwrap();
@@ -132,7 +155,7 @@ mod interop {
     async fn single_file_protocol_works_across_store_restarts() {
         let server = Seaweed::start(BUCKET);
         let call = async |method, path: &str, body: Value| {
-            let store = start_migration_store(&server.endpoint(), Duration::from_secs(60), None).await;
+            let store = start_migration_store(&server.endpoint(), Duration::from_secs(60)).await;
             http_request(method, &format!("{store}/api/v2/migration{path}"), body.to_string().into()).await.1
         };
         let send = async |url: &Value, bytes: &[u8]| {

@@ -2,6 +2,7 @@
 
 pub mod azurite;
 pub mod proxy;
+pub mod service;
 pub use flotilla_test_support::{fake_s3, seaweed};
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 pub const BUCKET: &str = "bucket";
+pub const STORE_TOKEN: &str = "open-sesame";
 pub const MIB: usize = 1 << 20;
 
 /// The kind of target: a bucket accessed directly, or a migration store. Both must behave alike.
@@ -38,6 +40,11 @@ pub fn credentials(endpoint: &str) -> Credentials {
         .with("AWS_SECRET_ACCESS_KEY", seaweed::SECRET_KEY)
         .with("AWS_ENDPOINT_URL", endpoint)
         .with("AWS_ALLOW_HTTP", "true")
+}
+
+/// Returns the credentials of a migration store's client.
+pub fn store_token() -> Credentials {
+    Credentials::default().with(flotilla_objstore::STORE_TOKEN_VAR, STORE_TOKEN)
 }
 
 /// Returns options with short retry delays. The idle timeout stays long, so tests that inject hangs must
@@ -67,17 +74,22 @@ pub async fn damaged(target: &Target, depth: VerifyDepth) -> Vec<(String, Objsto
 }
 
 /// Starts a migration store for the bucket at `endpoint` and returns its URL.
-pub async fn start_migration_store(endpoint: &str, url_ttl: Duration, token: Option<&str>) -> String {
-    let mut keys = credentials(endpoint);
-    if let Some(token) = token {
-        keys = keys.with(flotilla_objstore::STORE_TOKEN_VAR, token);
-    }
+pub async fn start_migration_store(endpoint: &str, url_ttl: Duration) -> String {
+    serve_migration_store(
+        &credentials(endpoint).with(flotilla_objstore::STORE_TOKEN_VAR, STORE_TOKEN),
+        url_ttl,
+    )
+    .await
+}
+
+/// Starts a migration store with these credentials and returns its URL.
+pub async fn serve_migration_store(keys: &Credentials, url_ttl: Duration) -> String {
     let options = ServerOptions {
         url_ttl,
         requests: fast_retries(),
         ..ServerOptions::new(format!("s3://{BUCKET}/store"))
     };
-    let store = MigrationStore::new(&options, &keys).unwrap();
+    let store = MigrationStore::new(&options, keys).unwrap();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(store.serve(listener, CancellationToken::new()));
@@ -92,13 +104,13 @@ pub async fn open_with(mode: Mode, endpoint: &str, options: RequestOptions) -> T
     if mode == Mode::Bucket {
         return open_bucket(endpoint, "dumps/one", options);
     }
-    let url = start_migration_store(endpoint, Duration::from_secs(60), None).await;
+    let url = start_migration_store(endpoint, Duration::from_secs(60)).await;
     let mut location = Location { url, ..Location::default() };
-    let unregistered = Target::with_credentials(&location, &Credentials::default(), options).unwrap();
+    let unregistered = Target::with_credentials(&location, &store_token(), options).unwrap();
     unregistered.check_writable().await.unwrap();
     location.external_id = unregistered.register().await.unwrap();
     assert!(location.external_id.is_some());
-    Target::with_credentials(&location, &Credentials::default(), options).unwrap()
+    Target::with_credentials(&location, &store_token(), options).unwrap()
 }
 
 /// Returns deterministic pseudorandom bytes, so that no two parts are equal.

@@ -80,6 +80,7 @@ pub struct RequestInfo {
     pub method: String,
     pub path: String,
     pub query: String,
+    pub headers: hyper::HeaderMap,
     /// The number of requests that preceded this one.
     pub nth: usize,
 }
@@ -91,6 +92,11 @@ impl RequestInfo {
             return None;
         }
         self.query.split('&').find_map(|pair| pair.strip_prefix("partNumber="))?.parse().ok()
+    }
+
+    /// Returns true if the request carries `secret` in a header or in its presigned URL.
+    pub fn carries(&self, secret: &str) -> bool {
+        self.query.contains(secret) || self.headers.values().any(|it| it.to_str().unwrap().contains(secret))
     }
 
     pub fn is_complete(&self) -> bool {
@@ -242,6 +248,7 @@ impl Shared {
             method: request.method().to_string(),
             path: request.uri().path().to_owned(),
             query: request.uri().query().unwrap_or_default().to_owned(),
+            headers: request.headers().clone(),
             nth: self.requests.fetch_add(1, Ordering::SeqCst),
         };
         if info.part().is_some() {
