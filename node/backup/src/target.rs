@@ -9,7 +9,7 @@ use std::time::Duration;
 use flotilla_cloud_migration::{Job, JobFailure, JobState, JobTarget, validate_credentials_name};
 use flotilla_env::Environment;
 use flotilla_objstore::{
-    BackupKey, Credentials, Keyring, Location, ObjstoreError, RequestOptions, RetryPolicy, Target,
+    BackupKey, Cause, Credentials, Keyring, Location, ObjstoreError, RequestOptions, RetryPolicy, Target,
 };
 
 /// Request options with a single quick retry, for callers that have a user waiting or a fallback.
@@ -21,6 +21,11 @@ pub const FAIL_FAST: RequestOptions = RequestOptions {
         delay_max: Duration::from_secs(1),
     },
 };
+
+/// How long an upload waits for working credentials. Failing would delete all that it has uploaded.
+const CREDENTIALS_WAIT: Duration = Duration::from_secs(24 * 3600);
+/// The same for a scheduled backup, whose failure raises an alert and is retried.
+const SCHEDULED_CREDENTIALS_WAIT: Duration = Duration::from_secs(3600);
 
 /// A target as a request names it. No field is trusted, and empty ones are unset.
 #[derive(Clone, Debug, Default)]
@@ -115,6 +120,31 @@ pub fn open_location(
         Some(stores) => Target::in_process(location, stores),
         None => Target::open_within(location, options, env.backup_dirs.clone()),
     }
+}
+
+/// Returns true if the schedule has started `job`. It names the target of each backup after its job.
+pub fn is_scheduled(job: &Job) -> bool {
+    job.target.as_ref().is_some_and(|target| target.url.ends_with(&job.directory()))
+}
+
+/// Returns how long `job` waits for other credentials or settings to cure `error`, if it does.
+///
+/// Until the upload begins, it waits only for expired credentials, so that wrong ones fail it early.
+pub fn credentials_wait(job: &Job, error: &ObjstoreError) -> Option<Duration> {
+    let waits = match error {
+        ObjstoreError::Denied { cause: Cause::Expired, .. } => job.state() >= JobState::Dump,
+        ObjstoreError::Denied { cause: Cause::Immutable, .. } => false,
+        ObjstoreError::Denied { .. }
+        | ObjstoreError::Credentials(_)
+        | ObjstoreError::Misconfigured { .. } => job.state() == JobState::Upload,
+        _ => false,
+    };
+    waits.then(|| if is_scheduled(job) { SCHEDULED_CREDENTIALS_WAIT } else { CREDENTIALS_WAIT })
+}
+
+/// Describes a job that waits as [`credentials_wait`] allows.
+pub fn describe_wait(error: &ObjstoreError) -> String {
+    format!("{error}; the backup keeps what it has uploaded, and continues once this is corrected")
 }
 
 /// Converts an error from the target into a job failure in `phase`.

@@ -4,7 +4,7 @@
 //! files of finished migrations. It receives no instructions: it derives its work from the replicated job.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{CompensationDone, FileDumped, FilesPlanned, GroupFailed, Kind};
@@ -12,7 +12,7 @@ use flotilla_cloud_migration::{
     Command, CompensationKind, DumpFile, FileStage, FreezeUntil, Job, JobFailure, JobState, limits, tasks,
 };
 use flotilla_node_base::controller::job_cache::JobsSnapshot;
-use flotilla_objstore::ObjstoreError;
+use flotilla_objstore::{BackupKey, ObjstoreError};
 use flotilla_proto::migration_v1::ChangeCode;
 use flotilla_types::GroupId;
 use futures::FutureExt;
@@ -129,7 +129,13 @@ impl MigrationWorker {
             }
             let stop = self.context.env.spawner.token().child_token();
             running.insert(key, stop.clone());
-            let assignment = Assignment { worker: self.clone(), key, stop, target_health: Mutex::default() };
+            let assignment = Assignment {
+                worker: self.clone(),
+                key,
+                stop,
+                target_health: Mutex::default(),
+                dump_key: OnceLock::new(),
+            };
             let (migration, gid, _) = key;
             self.context.env.spawner.spawn(assignment.run().instrument(info_span!(
                 "migration",
@@ -204,6 +210,8 @@ struct Assignment {
     key: AssignmentKey,
     stop: CancellationToken,
     target_health: Mutex<TargetHealth>,
+    /// The job's encryption key. It is read once, because the credentials file may be rewritten at any time.
+    dump_key: OnceLock<Option<BackupKey>>,
 }
 
 /// Tracks the object store failures since an assignment last made upload progress.
@@ -215,6 +223,8 @@ struct TargetHealth {
     failures: u32,
     /// The time of the first of those failures.
     failing_since: Option<Instant>,
+    /// Whether the wait for working credentials has been logged since then.
+    is_wait_logged: bool,
 }
 
 impl TargetHealth {
@@ -229,20 +239,30 @@ impl TargetHealth {
     }
 
     /// Counts and classifies a failure. A retryable error becomes permanent after [`TARGET_FAILURES_MAX`]
-    /// failures without progress, or after the job's timeout while groups are frozen.
+    /// failures without progress, one of the credentials after [`target::credentials_wait`], and either after
+    /// the job's timeout while groups are frozen.
     fn on_error(&mut self, job: &Job, error: &ObjstoreError) -> WorkerError {
-        self.failures += 1;
         let failing_for = self.failing_since.get_or_insert_with(Instant::now).elapsed();
-        if !error.is_retryable() {
-            return WorkerError::Permanent(target::job_failure(error, JobState::Upload));
-        }
+        let reason = match target::credentials_wait(job, error) {
+            Some(limit) if failing_for < limit => {
+                if !std::mem::replace(&mut self.is_wait_logged, true) {
+                    warn!(migration = job.id, %error, "the upload waits for working credentials");
+                }
+                target::describe_wait(error)
+            }
+            _ if error.is_retryable() => {
+                self.failures += 1;
+                error.to_string()
+            }
+            _ => return WorkerError::Permanent(target::job_failure(error, JobState::Upload)),
+        };
         if self.failures >= TARGET_FAILURES_MAX {
             let limit = format!("{TARGET_FAILURES_MAX} attempts without progress");
             return WorkerError::Permanent(target::timeout_failure(error, JobState::Upload, &limit));
         }
         match job.frozen_timeout_ms().filter(|ms| failing_for >= Duration::from_millis(*ms)) {
             Some(ms) => WorkerError::Permanent(target::frozen_timeout_failure(error, JobState::Upload, ms)),
-            None => WorkerError::Transient(error.to_string()),
+            None => WorkerError::Transient(reason),
         }
     }
 }
@@ -275,6 +295,7 @@ impl Assignment {
     /// Runs until the group's files are all uploaded, the group is reassigned, or the migration ends.
     async fn run(self) {
         let cancel_guard = self.stop.clone().drop_guard();
+        self.worker.context.metrics.set_last_error("");
         while !self.stop.is_cancelled() {
             let result = tokio::select! {
                 () = self.stop.cancelled() => break,
@@ -414,13 +435,21 @@ impl Assignment {
         Ok(())
     }
 
-    /// Dumps one file, and records its metadata in the job.
-    async fn dump_file(&self, job: &Job, file: &DumpFile) -> Result<(), WorkerError> {
+    fn dump_key(&self, job: &Job) -> Result<Option<&BackupKey>, WorkerError> {
+        if let Some(key) = self.dump_key.get() {
+            return Ok(key.as_ref());
+        }
         let key = target::dump_key(&self.worker.context.env, job).map_err(|error| {
             let message = format!("node {}: {error}", self.worker.node());
             WorkerError::Permanent(JobFailure { message, ..target::job_failure(&error, job.state()) })
         })?;
-        let meta = dumper::dump_file(&self.worker.context, job, file, key.as_ref(), &self.stop).await;
+        Ok(self.dump_key.get_or_init(|| key).as_ref())
+    }
+
+    /// Dumps one file, and records its metadata in the job.
+    async fn dump_file(&self, job: &Job, file: &DumpFile) -> Result<(), WorkerError> {
+        let key = self.dump_key(job)?;
+        let meta = dumper::dump_file(&self.worker.context, job, file, key, &self.stop).await;
         let meta = meta.map_err(|error| self.classify_dump_error(&error, job))?;
         self.worker.context.metrics.set_last_error("");
         self.propose(Kind::FileDumped(FileDumped { file: file.index, meta: Some(meta) })).await?;
@@ -470,6 +499,10 @@ impl Assignment {
                         "local dump file is corrupt; dumping it again"
                     );
                     let _ = staging.remove(id, file.index);
+                }
+                if matches!(error, ObjstoreError::Misconfigured { .. }) {
+                    // An open target keeps its region and its CAs, so the next step opens it again.
+                    self.worker.uploader.lock().take();
                 }
                 // Refresh the progress first: uploads that succeeded since the last failure reset the failure
                 // count.
@@ -542,6 +575,21 @@ mod tests {
             "the timeout applies only while frozen"
         );
         assert!(matches!(health.on_error(&frozen, &busy), WorkerError::Permanent(_)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn upload_waits_a_day_for_credentials_unless_writes_are_blocked() {
+        let cause = flotilla_objstore::Cause::UnknownKey;
+        let denied = ObjstoreError::Denied { operation: String::new(), message: String::new(), cause };
+        let job = Job { state: JobState::Upload.into(), ..Job::default() };
+        let frozen = Job { freeze: Some(JobFreeze::default()), ..job.clone() };
+        let mut health = TargetHealth::default();
+        let mut waits = |job: &Job| matches!(health.on_error(job, &denied), WorkerError::Transient(_));
+        assert!((0..2 * TARGET_FAILURES_MAX).all(|_| waits(&job)));
+        sleep(Duration::from_secs(23 * 3600)).await;
+        assert!(waits(&job) && !waits(&frozen));
+        sleep(Duration::from_secs(3600)).await;
+        assert!(!waits(&job));
     }
 
     #[test]

@@ -12,6 +12,9 @@ use parking_lot::Mutex;
 
 use crate::s3::{Bucket, display_uri, error};
 
+/// Returns the status and the error code with which to refuse a request, or `None` to serve it.
+type Policy = Box<dyn FnMut(&Request<Bytes>) -> Option<(u16, &'static str)> + Send>;
+
 /// A server with one bucket, which is named `bucket`.
 #[derive(Clone, Default)]
 pub struct FakeS3 {
@@ -21,6 +24,7 @@ pub struct FakeS3 {
     pub log: Arc<Mutex<Vec<String>>>,
     /// The URL of the server: `http://127.0.0.1:port`.
     pub endpoint: String,
+    policy: Arc<Mutex<Option<Policy>>>,
 }
 
 /// Starts a server, which runs as long as the current tokio runtime.
@@ -42,9 +46,20 @@ async fn handle(State(fake): State<FakeS3>, request: Request) -> Response<Body> 
 }
 
 impl FakeS3 {
+    /// Refuses each further request for which `policy` returns a status and an error code.
+    pub fn refuse(
+        &self,
+        policy: impl FnMut(&Request<Bytes>) -> Option<(u16, &'static str)> + Send + 'static,
+    ) {
+        *self.policy.lock() = Some(Box::new(policy));
+    }
+
     fn respond(&self, mut request: Request<Bytes>) -> Response<Bytes> {
         let uri = display_uri(request.uri());
         self.log.lock().push(format!("{} {uri}", request.method()));
+        if let Some((status, code)) = self.policy.lock().as_mut().and_then(|policy| policy(&request)) {
+            return error(StatusCode::from_u16(status).unwrap(), code);
+        }
         if !uri.starts_with("/bucket/") && !uri.starts_with("/bucket?") {
             return error(StatusCode::NOT_FOUND, "NoSuchBucket");
         }

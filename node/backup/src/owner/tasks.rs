@@ -97,6 +97,7 @@ impl JobOwner {
                 info!(event = "migration_state", migration, %state, "migration {migration} is in state {state}");
             }
         }
+        self.context.metrics.set_last_error("");
         if state.is_terminal() {
             self.context.metrics.record_finished_job(job);
         }
@@ -140,6 +141,7 @@ impl JobOwner {
                 let url = job.target.clone().unwrap_or_default().url;
                 return Err(ObjstoreError::Exists { key: format!("{url}/MANIFEST.json") });
             }
+            target.check_not_scheduled().await?;
             if job.external_id.is_empty() { target.register().await } else { Ok(None) }
         };
         match register.await {
@@ -169,19 +171,27 @@ impl JobOwner {
     }
 
     /// Maps an error from the target to an outcome. A permanent error fails the job at once. A retryable one
-    /// fails it after [`TARGET_TIMEOUT`], or after the job's own timeout while groups are frozen.
+    /// fails it after [`TARGET_TIMEOUT`], one of the credentials after [`target::credentials_wait`], and
+    /// either after the job's own timeout while groups are frozen.
     fn target_error_outcome(&self, job: &Job, error: &ObjstoreError, waited: Duration) -> TaskOutcome {
         let phase = job.state();
-        if !error.is_retryable() {
+        let credentials_wait = target::credentials_wait(job, error);
+        let Some(limit) = credentials_wait.or(error.is_retryable().then_some(TARGET_TIMEOUT)) else {
             return TaskOutcome::Fail(target::job_failure(error, phase));
-        }
+        };
         let frozen_timeout_ms = job.frozen_timeout_ms();
-        if waited < frozen_timeout_ms.map_or(TARGET_TIMEOUT, Duration::from_millis) {
+        if waited < frozen_timeout_ms.map_or(limit, Duration::from_millis) {
+            if credentials_wait.is_some() {
+                self.context.metrics.set_last_error(&target::describe_wait(error));
+                if waited.is_zero() {
+                    warn!(migration = job.id, %error, "the upload waits for working credentials");
+                }
+            }
             return TaskOutcome::Retry(error.to_string());
         }
         TaskOutcome::Fail(match frozen_timeout_ms {
             Some(ms) => target::frozen_timeout_failure(error, phase, ms),
-            None => target::timeout_failure(error, phase, &format!("{} s", TARGET_TIMEOUT.as_secs())),
+            None => target::timeout_failure(error, phase, &format!("{} s", limit.as_secs())),
         })
     }
 
@@ -284,12 +294,15 @@ impl JobOwner {
             Ok(files) => files,
             Err(error) => return error.into(),
         };
-        let rules =
-            self.context.replicas.controller().and_then(|group| group.machine().dump_access(job.id).cloned());
+        let rules = self.context.replicas.controller().and_then(|group| {
+            let machine = group.machine();
+            let version = machine.latest_config().cluster_version;
+            Some(machine.dump_access(job.id)?.for_backup(self.context.options.enforce_access, version))
+        });
         let Some(rules) = rules else {
             return TaskOutcome::Retry("this node's controller replica does not have the job".to_owned());
         };
-        let access = (rules.revision > 0).then(|| ManifestAccess::new(&rules.to_bytes()));
+        let access = rules.map(|rules| ManifestAccess::new(&rules.to_bytes()));
         let manifest = match Manifest::from_job(job, &files) {
             Ok(manifest) => Manifest { access, ..manifest },
             Err(error) => return TaskOutcome::Fail(permanent_failure("manifest", job, error.to_string())),
@@ -374,14 +387,22 @@ impl JobOwner {
             .filter(|file| file.stage() != FileStage::Done)
             .filter_map(|file| Some(ListedUpload { upload_id: file.upload?.id, key: file.key }))
             .collect();
-        let aborted = target.abort_uploads(&job.directory(), &recorded).await?;
+        // A retry would never end, and what remains is no backup without a manifest.
+        let unless_forbidden = |result| match result {
+            Err(error @ ObjstoreError::Undeletable { .. }) => {
+                warn!(migration = job.id, %error, "the migration's partial upload stays in the bucket");
+                Ok(0)
+            }
+            other => other,
+        };
+        let aborted = unless_forbidden(target.abort_uploads(&job.directory(), &recorded).await)?;
         self.context.metrics.add_aborted_uploads(aborted);
         let keep = job.options.as_ref().is_some_and(|options| options.keep_objects);
         if !keep {
-            target.delete_objects(&job.directory()).await?;
+            unless_forbidden(target.delete_objects(&job.directory()).await)?;
         }
-        // The schedule names the target of a backup after its job. Any other directory is the operator's.
-        if job.target.as_ref().is_some_and(|target| target.url.ends_with(&job.directory())) {
+        // Any other directory is the operator's.
+        if target::is_scheduled(job) {
             target.remove_if_empty().await;
         }
         Ok(())
