@@ -82,9 +82,26 @@ log:
   filter: info
   json: true
 
+# Backups need keys or a cloud identity. With an identity, give the backup commands no --credentials.
+#
+# EKS: the annotation below, or a Pod Identity association, which needs no value.
+#   serviceAccount: {annotations: {eks.amazonaws.com/role-arn: ROLE_ARN}}
+# GKE, where the pod's identity comes from the metadata service. A role that is granted to the Kubernetes service
+# account itself needs no annotation.
+#   serviceAccount: {annotations: {iam.gke.io/gcp-service-account: EMAIL}}
+#   extraEnv: [{name: FLOTILLA_INSTANCE_PROFILE, value: "true"}]
+# AKS:
+#   serviceAccount: {annotations: {azure.workload.identity/client-id: CLIENT_ID}}
+#   podLabels: {azure.workload.identity/use: "true"}
+#   extraEnv: [{name: AZURE_STORAGE_ACCOUNT_NAME, value: ACCOUNT}]
+# GCS from another cluster: mount an external_account file and the projected token that it names with extraVolumes and
+# extraVolumeMounts, and set GOOGLE_APPLICATION_CREDENTIALS to the file in extraEnv.
+#
+# For a store with a private CA, mount the CA in the same way, and set AWS_CA_BUNDLE to its path.
 backup:
-  # A secret whose keys become environment variables of the nodes, such as AWS_ACCESS_KEY_ID. Not needed if the service
-  # account has a cloud identity.
+  # A secret whose keys become environment variables of the nodes, such as AWS_ACCESS_KEY_ID or FLOTILLA_BACKUP_KEY. A
+  # pod reads them only at startup. For keys that expire, mount a secret with a credentials file instead (defaultMode:
+  # 0440, no subPath), and name its directory in `settings: {backup-credentials-dir: DIR}`.
   credentialsSecret: ""
 
 # The service account of the nodes.
@@ -92,7 +109,7 @@ serviceAccount:
   create: true
   # The default is FULLNAME, or `default` if create is false.
   name: ""
-  # For example eks.amazonaws.com/role-arn.
+  # See `backup` above.
   annotations: {}
 
 # Objects for the Prometheus Operator, and for Grafana's dashboard sidecar. The alert rules and the dashboard cover all
