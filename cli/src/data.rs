@@ -100,6 +100,8 @@ pub struct ExpireArgs {
 
 /// Arguments of `flotilla get`.
 #[derive(clap::Args, Debug)]
+#[command(after_help = "A pipe or a file gets the value unchanged. On a terminal, control characters other \
+    than tabs and newlines, and bytes that are not UTF-8, appear as \\r or \\xNN.")]
 pub struct GetArgs {
     #[command(flatten)]
     key: KeyArgs,
@@ -352,7 +354,7 @@ pub async fn scan(global: &GlobalArgs, args: ScanArgs) -> Result<()> {
                 escape::line_to(&mut text, &fields[..if args.keys_only { 1 } else { 2 }]);
             }
         }
-        output::raw(&[&text])?;
+        if global.json { output::json_part(str::from_utf8(&text)?) } else { output::raw(&[&text]) }?;
     }
     if global.json {
         let start = if is_first { JSON_START } else { "" };

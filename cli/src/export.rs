@@ -68,7 +68,7 @@ pub async fn run(global: &GlobalArgs, args: ExportArgs) -> Result<()> {
     let is_stdout = args.file == Path::new("-");
     let totals = if is_stdout {
         // Unlike for other commands, a closed pipe is a failure: the reader does not have the whole export.
-        Box::pin(copy(global, &args, &mut scan, &mut io::stdout(), "standard output")).await?
+        Box::pin(copy(global, &args, &mut scan, &mut output::Stdout, "standard output")).await?
     } else {
         copy_to_file(global, &args, &mut scan).await?
     };

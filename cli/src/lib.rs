@@ -102,7 +102,15 @@ pub fn main() -> ExitCode {
     if args.as_ref().map_or_else(clap::Error::use_stderr, |args| !matches!(args.command, Command::Node(_))) {
         env_vars::warnings().iter().for_each(|text| output::stderr_line(format_args!("warning: {text}")));
     }
-    let args = args.unwrap_or_else(|error| error.exit());
+    let args = match args {
+        Ok(args) => args,
+        // The message may quote an argument, which clap would print as it is.
+        Err(error) if error.use_stderr() => {
+            output::stderr_line(error.render().to_string().trim_end());
+            return ExitCode::from(exit::ExitStatus::Usage as u8);
+        }
+        Err(help) => help.exit(),
+    };
     let workers = match &args.command {
         Command::Node(node) => Some(node.workers()),
         _ => None,

@@ -97,13 +97,13 @@ impl Progress {
         if !self.terminal {
             output::stderr_line(&message);
         }
-        self.bar.set_message(message.clone());
+        self.set_label(message.clone());
         self.message.replace(message);
     }
 
     /// Sets the message. Without a terminal, it appears only in the periodic progress lines.
     pub fn set_label(&self, message: impl Into<String>) {
-        self.bar.set_message(message.into());
+        self.bar.set_message(output::for_stderr(message.into()));
     }
 
     /// Prints a permanent line above the bar.

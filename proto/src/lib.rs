@@ -22,12 +22,14 @@
 //!
 //! [`identity`] defines the request metadata, and [`cursor`] the opaque cursor of a scan. [`rpc`] calls a
 //! method without its generated client, and [`mod@format`] words the values that messages for people contain.
+//! [`printable`] makes any text safe to show on a terminal.
 
 mod codec;
 pub mod cursor;
 pub mod duration;
 pub mod format;
 pub mod identity;
+pub mod printable;
 pub mod relay;
 pub mod rpc;
 mod schema;

@@ -4,6 +4,7 @@ use std::fmt::{self, Write};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use flotilla_proto::monitor_v1::Event;
+use flotilla_proto::printable;
 use serde_json::{Map, Value, json};
 use tracing::Level;
 use tracing::field::{Field, Visit};
@@ -79,7 +80,7 @@ impl Line {
         text + "\n"
     }
 
-    /// Returns the JSON form, with a newline.
+    /// Returns the JSON form, with a newline. It escapes the same characters.
     pub fn to_json(&self) -> String {
         let mut fields: Map<String, Value> =
             self.fields.iter().map(|(name, value, _)| ((*name).to_owned(), value.clone())).collect();
@@ -88,7 +89,7 @@ impl Line {
         let timestamp = humantime::format_rfc3339_micros(self.at).to_string();
         let level = self.level.as_str();
         let line = json!({ "timestamp": timestamp, "level": level, "target": self.target, "fields": fields });
-        format!("{line}\n")
+        printable::json(&line.to_string()) + "\n"
     }
 
     /// Returns the line as an event, if it is one.
@@ -150,7 +151,7 @@ struct Escaping<'a>(&'a mut String);
 impl Write for Escaping<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for c in text.chars() {
-            match c.is_control() {
+            match printable::is_control(c) {
                 true => self.0.extend(c.escape_default()),
                 false => self.0.push(c),
             }

@@ -44,6 +44,15 @@ fn text_and_json_have_one_line_per_event_whatever_its_values_hold() {
 }
 
 #[test]
+fn neither_form_passes_c1_controls_or_bidirectional_overrides() {
+    let log = |_: &Logger| warn!("{}", "a\u{7f}\u{9b}\u{202e}");
+    let text = capture("", Format::Text, log);
+    assert!(text.contains(r"a\u{7f}\u{9b}\u{202e}"), "{text}");
+    let json = capture("", Format::Json, log);
+    assert!(json.contains(r"a\u007f\u009b\u202e"), "{json}");
+}
+
+#[test]
 fn line_has_each_field_of_its_spans_once_under_any_filter() {
     let log = |_: &Logger| {
         let _outer = info_span!("outer", gid = 1, migration = 7, url = %"a\nb").entered();

@@ -33,6 +33,7 @@ mod interop {
     mod http_api;
     mod migration;
     mod python;
+    mod terminal;
 }
 
 mod root {
