@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use flotilla_client::EndpointErrorKind;
 use flotilla_node::PEER_PORT_OFFSET;
 
 use crate::exit;
@@ -100,6 +101,7 @@ async fn in_use_error(base: u16, node: u32, port: u16, protocol: &str) -> anyhow
     let prober = flotilla_admin::Prober::new(flotilla_env::Environment::real(), PROBE_TIMEOUT);
     let owner = match prober.status(&grpc).await {
         Ok(status) => format!("node {} of cluster {}", status.node, status.cluster),
+        Err(failure) if failure.kind == EndpointErrorKind::Denied => "another account's cluster".to_owned(),
         Err(_) if port >= EPHEMERAL_PORT_MIN => format!(
             "another process or by a recent outgoing connection (those use ports from {EPHEMERAL_PORT_MIN})"
         ),

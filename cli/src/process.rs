@@ -32,6 +32,11 @@ impl NodeProcess {
             .is_some_and(|pid| platform::runs_command(pid, "node", "--dir", self.data.as_os_str()))
     }
 
+    /// Returns whether the process has `flag` with `value` among its arguments.
+    pub fn has_flag(&self, flag: &str, value: &str) -> bool {
+        Pid::from_raw(self.pid).is_some_and(|pid| platform::runs_command(pid, "node", flag, value.as_ref()))
+    }
+
     /// Sends SIGTERM. Succeeds if the process has already exited.
     ///
     /// # Errors

@@ -7,6 +7,7 @@ use anyhow::Result;
 use flotilla_types::ClusterId;
 use flotilla_types::limits::{GROUPS_MAX, SHARDS_MAX};
 
+use super::accounts::socket_owners;
 use super::{GROUPS_DEFAULT, NODES_DEFAULT, UpArgs};
 use crate::cluster_dir::{self, ClusterDir, ClusterRecord, DirLock};
 use crate::init::SHARDS_DEFAULT;
@@ -15,7 +16,13 @@ use crate::{exit, ports};
 /// Opens or creates the cluster directory and locks it. The flags and ports of a new cluster are checked
 /// before any file is created.
 pub async fn open(args: &UpArgs) -> Result<(ClusterDir, DirLock)> {
-    if ClusterDir::open(&args.dir)?.is_none() {
+    let existing = ClusterDir::open(&args.dir)?;
+    if !args.secure && !args.insecure && !existing.as_ref().is_some_and(|dir| dir.record.secure) {
+        socket_owners(
+            "pass --insecure to serve every account of this host, or create a cluster with --secure",
+        )?;
+    }
+    if existing.is_none() {
         let record = new_record(args);
         validate(&record)?;
         cluster_dir::ensure_empty(&args.dir)?;
@@ -31,6 +38,7 @@ pub async fn open(args: &UpArgs) -> Result<(ClusterDir, DirLock)> {
         }
         None => ClusterDir::create(&args.dir, new_record(args))?,
     };
+    dir.make_private()?;
     Ok((dir, lock))
 }
 
@@ -71,6 +79,13 @@ fn check_flags_match(args: &UpArgs, dir: &ClusterDir) -> Result<()> {
     if args.secure && !record.secure {
         return Err(exit::usage_error(format!(
             "the cluster in {} was created without --secure; use another --dir to create a secure cluster",
+            dir.path().display()
+        )));
+    }
+    if args.insecure && record.secure {
+        return Err(exit::usage_error(format!(
+            "the cluster in {} was created with --secure; omit --insecure, and give other accounts a token \
+             (see `flotilla user --help`)",
             dir.path().display()
         )));
     }

@@ -8,6 +8,7 @@
 //!
 //! Every step is idempotent, so the next `up` completes an interrupted one.
 
+mod accounts;
 mod create;
 mod log_tail;
 mod node;
@@ -28,6 +29,8 @@ use crate::cluster_dir::{ClusterDir, CreationStage};
 use crate::init::SHARDS_DEFAULT;
 use crate::{ports, stop};
 
+use accounts::Accounts;
+pub use accounts::socket_owners;
 use node::LocalNode;
 
 const NODES_DEFAULT: u32 = 3;
@@ -43,7 +46,9 @@ const READY_TIMEOUT_MIN: Duration = Duration::from_secs(120);
         100 + i, and the Redis protocol on the base port + 200 + i. Its pid file, log and data are in \
         DIR/node-<i>/. If DIR already holds a cluster, its stopped nodes are started with the parameters \
         that it was created with. Nodes inherit the environment, so variables such as FLOTILLA_HEARTBEAT \
-        apply (see `flotilla node --help`)."
+        apply (see `flotilla node --help`).\n\n\
+        Without --secure, the nodes need no credentials, and serve only your account and root. That also \
+        holds for a node of the cluster that you start by hand, if its data directory is in DIR."
 )]
 pub struct UpArgs {
     /// Cluster directory
@@ -69,6 +74,10 @@ pub struct UpArgs {
     /// the CLI admin access
     #[arg(long)]
     secure: bool,
+    /// Serve every account of this host. Each can then read, change and destroy all data, and write backups
+    /// into your directories. It applies to the nodes that this command starts, and is not remembered
+    #[arg(long, conflicts_with = "secure")]
+    insecure: bool,
     /// Return when the cluster is ready instead of running until Ctrl-C. It gets 2 minutes to become ready,
     /// or --timeout if that is longer
     #[arg(long)]
@@ -81,7 +90,8 @@ pub async fn run(global: &GlobalArgs, args: UpArgs) -> Result<()> {
     let program = std::env::current_exe().context("cannot find the path of this program")?;
     let (mut dir, lock) = create::open(&args).await?;
     let as_root = GlobalArgs { credentials: secure::prepare(&dir)?, ..global.clone() };
-    let mut nodes = node::start_all(&dir, &program).await?;
+    let accounts = if args.insecure { Accounts::All } else { Accounts::Owner };
+    let mut nodes = node::start_all(&dir, &program, accounts).await?;
     let waiting =
         Box::pin(ready::wait(&as_root, &mut dir, &mut nodes, global.timeout.max(READY_TIMEOUT_MIN)));
     let interrupted = tokio::select! {
@@ -107,6 +117,7 @@ pub async fn run(global: &GlobalArgs, args: UpArgs) -> Result<()> {
     }
     drop(lock);
     summary::print(global, &dir, &nodes, args.detach)?;
+    accounts.warn_of_other_nodes(&dir, &nodes);
     if args.detach { Ok(()) } else { supervise::run(&dir, nodes, signals).await }
 }
 
@@ -116,7 +127,7 @@ pub async fn run(global: &GlobalArgs, args: UpArgs) -> Result<()> {
 /// # Errors
 /// Fails if a port is in use, a process cannot be spawned, or a node's files cannot be created.
 pub async fn start_missing(dir: &ClusterDir, program: &Path) -> Result<()> {
-    node::start_all(dir, program).await.map(drop)
+    node::start_all(dir, program, Accounts::Owner).await.map(drop)
 }
 
 /// Returns a value for `--endpoints`. It names only the first nodes, because a client connects to every

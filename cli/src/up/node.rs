@@ -7,7 +7,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use anyhow::{Context, Result};
 
-use crate::cluster_dir::ClusterDir;
+use super::accounts::Accounts;
+use crate::cluster_dir::{ClusterDir, create_private_dir};
 use crate::ports::{self, Ports};
 use crate::process::{self, NodeProcess};
 
@@ -62,7 +63,7 @@ fn describe_exit(status: ExitStatus) -> String {
 }
 
 /// Starts every node that is not running. Checks all their ports before it starts the first.
-pub async fn start_all(dir: &ClusterDir, program: &Path) -> Result<Vec<LocalNode>> {
+pub async fn start_all(dir: &ClusterDir, program: &Path, accounts: Accounts) -> Result<Vec<LocalNode>> {
     let base = dir.record.base_port;
     let running: Vec<_> =
         dir.nodes().map(|node| (node, process::find_running(&dir.node_dir(node)))).collect();
@@ -73,18 +74,21 @@ pub async fn start_all(dir: &ClusterDir, program: &Path) -> Result<Vec<LocalNode
         Some(process) => {
             Ok(LocalNode { node, ports: ports::for_node(base, node), process, child: None, log_start: 0 })
         }
-        None => start(dir, program, node),
+        None => start(dir, program, node, accounts),
     };
     running.into_iter().map(attach_or_start).collect()
 }
 
-fn start(dir: &ClusterDir, program: &Path, node: u32) -> Result<LocalNode> {
+fn start(dir: &ClusterDir, program: &Path, node: u32, accounts: Accounts) -> Result<LocalNode> {
     let node_dir = dir.node_dir(node);
     let ports = ports::for_node(dir.record.base_port, node);
-    fs::create_dir_all(&node_dir).with_context(|| format!("cannot create {}", node_dir.display()))?;
+    create_private_dir(&node_dir)?;
     let data = process::data_dir(&node_dir);
+    if !dir.record.secure {
+        crate::node::record_as_open(&data)?;
+    }
     let log_start = fs::metadata(log_file(&node_dir)).map_or(0, |log| log.len());
-    let child = command(dir, program, node, &ports, &data)?
+    let child = command(dir, program, node, &ports, &data, accounts)?
         .spawn()
         .with_context(|| format!("cannot start node {node}"))?;
     let process = NodeProcess::new(child.id(), data);
@@ -92,7 +96,14 @@ fn start(dir: &ClusterDir, program: &Path, node: u32) -> Result<LocalNode> {
     Ok(LocalNode { node, ports, process, child: Some(child), log_start })
 }
 
-fn command(dir: &ClusterDir, program: &Path, node: u32, ports: &Ports, data: &Path) -> Result<Command> {
+fn command(
+    dir: &ClusterDir,
+    program: &Path,
+    node: u32,
+    ports: &Ports,
+    data: &Path,
+    accounts: Accounts,
+) -> Result<Command> {
     let record = &dir.record;
     let log = log_file(&dir.node_dir(node));
     let open = || {
@@ -111,6 +122,8 @@ fn command(dir: &ClusterDir, program: &Path, node: u32, ports: &Ports, data: &Pa
     command.env_remove("FLOTILLA_CERTS_DIR").env_remove("FLOTILLA_INSECURE");
     if record.secure {
         command.arg("--certs-dir").arg(dir.certs_dir());
+    } else {
+        command.args(accounts.node_flag());
     }
     if std::env::var_os(BACKUP_DIRS_VAR).is_none() {
         command.env(BACKUP_DIRS_VAR, default_backup_dirs());
@@ -125,7 +138,7 @@ fn command(dir: &ClusterDir, program: &Path, node: u32, ports: &Ports, data: &Pa
 const BACKUP_DIRS_VAR: &str = "FLOTILLA_BACKUP_DIRS";
 
 /// Returns the directories in which a local cluster allows backups: the working, home and temporary
-/// directory. Its nodes run as the user and listen only on loopback.
+/// directory. Its nodes run as the user, and by default serve no other account but root.
 fn default_backup_dirs() -> String {
     let home = std::env::var_os("HOME").map(PathBuf::from);
     let dirs = [std::env::current_dir().ok(), home, Some(std::env::temp_dir()), Some("/tmp".into())];

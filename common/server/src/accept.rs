@@ -1,5 +1,7 @@
 //! The accept loop of a node's ports, which bounds what unauthenticated peers can hold.
 //!
+//! * A node of `flotilla up` first refuses the host's other accounts ([`owner`]), which therefore hold no
+//!   connection and evict none.
 //! * Each port has [`ConnectionLimits`]: a maximum number of connections, which is also capped at a fraction
 //!   of the process's file descriptor limit. A node that cannot open a log file has to stop.
 //! * A new connection must complete a handshake within a timeout. On the gRPC port the handshake is the
@@ -33,7 +35,7 @@ use flotilla_types::shares::ResourceKind;
 use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_stream::Stream;
@@ -41,6 +43,7 @@ use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOw
 use tonic::transport::server::Connected;
 
 use crate::http_server::{Handling, ProgressTracker};
+use crate::owner::{self, Refusal};
 use crate::quota::{ClientQuota, NodeQuota};
 use crate::{Port, tls};
 
@@ -139,12 +142,13 @@ async fn is_liveness_probe(stream: &mut Box<dyn Socket>) -> bool {
 /// The stream of a socket's accepted connections. It never ends, and it logs errors instead of yielding them.
 pub(crate) struct Acceptor {
     socket: TcpListener,
+    port: Port,
     limits: ConnectionLimits,
     quota: Arc<NodeQuota>,
     open: Arc<AtomicUsize>,
     /// Connections that may be evictable, oldest first.
     pending: VecDeque<Weak<ConnectionPermit>>,
-    tls: Option<(Tls, Port)>,
+    tls: Option<Tls>,
     /// Whether a connection is anonymous until a request has been authenticated.
     needs_credentials: bool,
     /// The TLS handshakes in progress, each of which holds a permit, and the refusals.
@@ -164,13 +168,14 @@ impl Acceptor {
         limits.connections = limits.connections.min(quota.connections_max());
         Self {
             socket,
+            port,
             limits,
             quota,
             open: Arc::default(),
             pending: VecDeque::new(),
             // On the peer port, the TLS handshake authenticates the caller.
             needs_credentials: tls.is_some() && port != Port::Peer,
-            tls: tls.map(|tls| (tls, port)),
+            tls,
             tls_handshakes: JoinSet::new(),
             refusals: Arc::new(Semaphore::new(REFUSALS_MAX)),
             retry_delay: None,
@@ -179,6 +184,14 @@ impl Acceptor {
 
     // Returns `None` if the connection is refused, or if it needs a TLS handshake first.
     fn admit(&mut self, stream: TcpStream) -> Option<Connection> {
+        if let Some(Err(refusal)) = self.quota.owner_only.map(|owners| owner::check(owners, &stream)) {
+            if let Refusal::Denied(message) = refusal
+                && let Ok(permit) = self.refusals.clone().try_acquire_owned()
+            {
+                self.spawn_refusal(permit, owner::deny(self.port, stream, message));
+            }
+            return None;
+        }
         if self.open.load(Ordering::Acquire) >= self.limits.connections_max() && !self.evict() {
             let hint = match self.limits.connections_max() < self.limits.connections {
                 true => "; raise the open file limit (ulimit -n) to allow more",
@@ -200,7 +213,8 @@ impl Acceptor {
         self.prune_pending();
         let limits = self.limits;
         let local_address = stream.local_addr().ok();
-        let Some((tls, port)) = self.tls.clone() else {
+        let port = self.port;
+        let Some(tls) = self.tls.clone() else {
             return Some(Connection::new(Box::new(stream), local_address, permit, limits));
         };
         self.tls_handshakes.spawn(async move {
@@ -224,10 +238,11 @@ impl Acceptor {
             }
             return;
         };
-        let is_http = self.limits.resource == ResourceKind::HttpConnections;
+        let port = self.port;
+        let is_http = port == Port::Http;
         let answer = async move {
             let mut stream: Box<dyn Socket> = match tls {
-                Some((tls, port)) => tls::accept(tls, port, stream).await?.0,
+                Some(tls) => tls::accept(tls, port, stream).await?.0,
                 None => Box::new(stream),
             };
             let reply = if is_http && is_liveness_probe(&mut stream).await { ALIVE } else { refusal };
@@ -236,8 +251,13 @@ impl Acceptor {
             // Closing a socket with unread data resets it, and the client could lose the refusal.
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.ok()
         };
+        self.spawn_refusal(permit, answer);
+    }
+
+    fn spawn_refusal(&mut self, permit: OwnedSemaphorePermit, answer: impl Future + Send + 'static) {
+        let answer = Box::pin(answer);
         self.tls_handshakes.spawn(async move {
-            let _ = timeout(REFUSAL_TIMEOUT, Box::pin(answer)).await;
+            drop(timeout(REFUSAL_TIMEOUT, answer).await);
             drop(permit);
             None
         });
@@ -635,6 +655,22 @@ mod tests {
         in_use.write_u8(1).await.expect("write");
         assert!(acceptor.evict() && in_use.write_u8(1).await.is_err());
         new.write_u8(1).await.expect("the connection is still open");
+    }
+
+    #[tokio::test]
+    async fn owner_only_port_drops_what_a_closed_socket_has_sent() {
+        let owners = flotilla_resources::platform::SocketOwners::detect().expect("the host shows owners");
+        let mut quota = NodeQuota::default();
+        quota.owner_only = Some(owners);
+        let mut acceptor = Acceptor { quota: Arc::new(quota), ..acceptor(REDIS_LIMITS).await };
+        let address = acceptor.socket.local_addr().expect("bound");
+        // The kernel reports a closed socket as root's, whoever has opened it.
+        let mut closed = TcpStream::connect(address).await.expect("connect");
+        closed.write_u8(1).await.expect("write");
+        drop(closed);
+        let (mut client, mut connection) = pair(&mut acceptor).await;
+        client.write_u8(2).await.expect("write");
+        assert_eq!(connection.read_u8().await.expect("read"), 2);
     }
 
     #[tokio::test]

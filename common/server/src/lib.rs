@@ -1,7 +1,7 @@
 //! What all listeners of a node share: connection limits, quotas, access control and request metrics.
 //!
 //! ```text
-//!   accept, tls                                  connection limits, handshakes, one quota per connection
+//!   accept, owner, tls                           connection limits, handshakes, one quota per connection
 //!        |
 //!   grpc_server, http_server, redis_listener     one for each protocol
 //!        |
@@ -17,8 +17,10 @@ pub mod fence;
 pub mod grpc_server;
 pub mod http_server;
 pub mod metrics;
+mod owner;
 pub mod quota;
 pub mod redis_listener;
+mod refusal;
 mod request_memory;
 mod tls;
 

@@ -42,6 +42,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_proto::kv_v1::Reply;
 use flotilla_resources::memory::{MemoryBudget, Pressure, Share};
+use flotilla_resources::platform::SocketOwners;
 use flotilla_resources::resource::{ConnectionCap, Exhausted, Permit, Resource};
 use flotilla_types::GroupId;
 use flotilla_types::shares::{Account, Ledger, ResourceKind};
@@ -196,6 +197,8 @@ pub struct NodeQuota {
     oversized: Mutex<Oversized>,
     /// Closes the connections while a cutover fences the cluster.
     pub fence: Fence,
+    /// If set, all ports serve only the node's own account and root, and this tells who has connected.
+    pub owner_only: Option<SocketOwners>,
 }
 
 /// One connection's share of a [`NodeQuota`]. Cheap to clone.
@@ -310,6 +313,7 @@ impl NodeQuota {
             large_reads: LeakyBucket::default(),
             oversized: Mutex::default(),
             fence: Fence::default(),
+            owner_only: None,
         }
     }
 

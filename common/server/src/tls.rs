@@ -1,29 +1,21 @@
 //! The TLS rules of each port, and the replies that tell a refused client the reason.
 
-use std::convert::Infallible;
-
 use flotilla_env::tls::{
     self, Accepted, Certificate, ClientAuth, HandshakeFailure, Socket, Subject, Tls, buffered,
 };
 use flotilla_proto::identity::Rejection;
 use flotilla_proto::not_applied;
 use flotilla_proto::v1::ErrorReason;
-use http::header::{CONNECTION, CONTENT_TYPE};
-use http::{HeaderValue, Request, Response, StatusCode};
-use hyper::body::Incoming;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::server::conn::auto;
-use tokio::io::{AsyncWriteExt, BufReader};
+use http::{Response, StatusCode};
+use tokio::io::BufReader;
 use tokio::net::TcpStream;
 use tonic::Status;
-use tonic::body::Body;
 
 use crate::Port;
+use crate::refusal::{self, HttpVersion};
 
 /// The first byte of a TLS connection: the record type of a handshake. No HTTP request starts with it.
 const HANDSHAKE_RECORD: u8 = 0x16;
-/// The limit on the headers of a request that is refused anyway.
-const REFUSED_HEAD_BYTES_MAX: usize = 16 * 1024;
 
 /// The read buffer of a Redis connection. Applications keep many idle ones, and larger reads bypass it.
 const REDIS_READ_BUFFER_BYTES: usize = 512;
@@ -83,46 +75,23 @@ fn check_subject(port: Port, certificate: Option<Certificate>) -> Result<Option<
     }
 }
 
-/// The version of HTTP in which a refusal is sent.
-#[derive(PartialEq, Eq)]
-enum HttpVersion {
-    Detect,
-    Http2,
-}
-
 /// Answers every request on `socket` with `reason`, in gRPC or in HTTP, so that any client can show it.
 async fn refuse(socket: Box<dyn Socket>, version: HttpVersion, reason: String, remote: &str) {
     let message = HandshakeFailure(reason).to_string();
     tls::warn(&message, Some(remote));
-    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-        let content_type = request.headers().get(CONTENT_TYPE);
-        let response = if content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
-            let status = not_applied(ErrorReason::Unavailable, Status::unavailable(message.clone()));
-            Rejection::Tls.mark(status).into_http::<Body>()
-        } else {
-            let mut response = Response::new(Body::new(format!("{message}\n")));
-            *response.status_mut() = StatusCode::BAD_REQUEST;
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            response
-        };
-        std::future::ready(Ok::<_, Infallible>(response))
-    });
-    let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().max_buf_size(REFUSED_HEAD_BYTES_MAX);
-    // Over TLS a dialer waits for the server's settings, so the server cannot wait to detect the protocol.
-    let builder = if version == HttpVersion::Http2 { builder.http2_only() } else { builder };
-    drop(builder.serve_connection(TokioIo::new(socket), service).await);
+    let mut response = Response::new(format!("{message}\n"));
+    *response.status_mut() = StatusCode::BAD_REQUEST;
+    let status = Rejection::Tls.mark(not_applied(ErrorReason::Unavailable, Status::unavailable(message)));
+    refusal::answer_http(socket, version, status, response).await;
 }
 
 /// Tells a Redis client that has sent plaintext to use TLS, in an error reply.
-async fn refuse_redis(mut socket: TcpStream, remote: &str) -> std::io::Result<()> {
+async fn refuse_redis(socket: TcpStream, remote: &str) -> std::io::Result<()> {
     let reason = "the server requires TLS, but the client sent plaintext; connect with TLS and the cluster's \
                   CA certificate (rediss://, or redis-cli --tls --cacert)";
     let message = HandshakeFailure(reason.to_owned()).to_string();
     tls::warn(&message, Some(remote));
-    socket.write_all(format!("-ERR {message}\r\n").as_bytes()).await?;
-    socket.shutdown().await?;
-    tokio::io::copy(&mut socket, &mut tokio::io::sink()).await.map(drop)
+    refusal::answer_redis(socket, &format!("ERR {message}")).await
 }
 
 /// Logs the cause if `bytes`, the first that a listener without TLS has received, start a TLS handshake.

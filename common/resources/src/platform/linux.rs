@@ -18,6 +18,7 @@ use rustix::process::{
     Pid, PidfdFlags, Resource, Signal, getrlimit, kill_process, pidfd_open, pidfd_send_signal,
 };
 
+pub use super::socket_owners::SocketOwners;
 use super::{MemoryLimit, ProcessStats, cgroup};
 
 /// Returns the memory that this process may use, or `None` if the operating system reports no limit.

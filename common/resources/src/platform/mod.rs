@@ -9,6 +9,8 @@ mod cgroup;
 mod linux;
 #[cfg(any(test, not(target_os = "linux")))]
 mod portable;
+#[cfg(target_os = "linux")]
+mod socket_owners;
 #[cfg(test)]
 mod tests;
 

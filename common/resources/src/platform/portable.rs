@@ -15,6 +15,28 @@ use tempfile::NamedTempFile;
 
 use super::{MemoryLimit, ProcessStats};
 
+/// Stands for a way to look up the owner of a socket, which this system lacks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SocketOwners;
+
+impl SocketOwners {
+    /// Would return a way that works on this host.
+    ///
+    /// # Errors
+    /// Always fails.
+    pub fn detect() -> io::Result<Self> {
+        Err(io::Error::new(io::ErrorKind::Unsupported, "only Linux shows a socket's owner"))
+    }
+
+    /// Would return the uid of the account that has connected from the second address to the first.
+    ///
+    /// # Errors
+    /// Always fails.
+    pub fn peer_uid(self, _: std::net::SocketAddr, _: std::net::SocketAddr) -> io::Result<Option<u32>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
 /// Returns `None`, because the memory limit is unknown.
 pub fn memory_limit() -> Option<MemoryLimit> {
     None

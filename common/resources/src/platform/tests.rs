@@ -24,6 +24,13 @@ fn scratch_file_is_written_and_read_through_its_path() {
 }
 
 #[test]
+fn fallback_vouches_for_no_connection() {
+    let address = "127.0.0.1:1".parse().unwrap();
+    assert!(portable::SocketOwners::detect().is_err());
+    assert!(portable::SocketOwners.peer_uid(address, address).is_err());
+}
+
+#[test]
 fn only_the_expected_process_is_signalled() {
     for send in [signal_if, portable::signal_if] {
         for is_expected in [false, true] {

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# The scenarios of host.rs. Usage, in new mount, network and PID namespaces: host.sh NAME FLOTILLA DIR PYTHON
+# The scenarios of host.rs. Usage, in new mount, network and PID namespaces:
+# host.sh NAME FLOTILLA DIR PYTHON REDIS_CLI
 set -euo pipefail
-scenario=$1 python=$4
+scenario=$1 python=$4 redis_cli=$5
 cd "$3"
 # Another user may not be able to reach the build directory.
 touch flotilla
@@ -102,6 +103,82 @@ setup() {
     expect 'differ in --election-max: node 2 has 2s; node 1 has 650ms' "${status[@]}"
     expect 'on nodes 1, 2: cannot write to .*backups of --backup-dirs' "${status[@]}"
     expect 'on node 1: .*credentials/s3' "${status[@]}"
+}
+
+# Runs the other arguments with the uid $1, which needs no account.
+as() {
+    setpriv --reuid "$1" --regid "$1" --clear-groups "${@:2}"
+}
+
+# Runs redis-cli with the uid $1. The capability lets it reach the directory of the tools.
+redis_as() {
+    as "$1" --inh-caps +dac_read_search --ambient-caps +dac_read_search "$redis_cli" -p 7301 "${@:2}"
+}
+
+# Runs the other arguments once, and checks their exit code $1 and the pattern $2 of their output.
+check() {
+    local code=0
+    "${@:3}" > output.log 2>&1 || code=$?
+    [[ $code == "$1" ]]
+    grep -q -- "$2" output.log
+}
+
+accounts() {
+    local owner=60001 other=60002 url=http://127.0.0.1:7201 uid path port
+    local denied="serves only its owner (uid $owner) and root, not uid $other"
+    local up=(./flotilla up --detach --dir home/cluster) down=(./flotilla down --dir home/cluster)
+    local curl=(curl --silent --noproxy '*' --write-out ' %{http_code}')
+    export FLOTILLA_TIMEOUT=60s
+    install -d -o "$owner" home
+    install -d -o "$other" other
+    as "$owner" "${up[@]}" --nodes 2 --groups 1 --shards 1 > up.log
+    as "$owner" ./flotilla put key secret
+    for uid in "$owner" 0; do
+        check 0 secret as "$uid" ./flotilla get key
+        check 0 secret redis_as "$uid" get key
+        check 0 'secret 200' as "$uid" "${curl[@]}" "$url/v1/kv/key"
+        check 0 'secret 200' as "$uid" "${curl[@]}" --interface lo "$url/v1/kv/key"
+        check 0 'secret 200' as "$uid" "${curl[@]}" 'http://[::ffff:127.0.0.1]:7201/v1/kv/key'
+    done
+
+    for port in 7101 7102 7401 7402; do
+        check 5 "$denied" as "$other" ./flotilla --endpoints "127.0.0.1:$port" get key
+    done
+    check 5 "$denied" as "$other" ./flotilla status
+    check 5 "$denied" as "$other" ./flotilla backup start "$PWD/home/backup"
+    for path in / /metrics /v1/kv/key; do
+        check 0 "$denied.* 403" as "$other" "${curl[@]}" "$url$path"
+    done
+    check 1 "DENIED.*$denied" redis_as "$other" -e flushall
+    check 2 'Permission denied' as "$other" ls home/cluster
+    check 1 "in use by another account's cluster" as "$other" ./flotilla up --detach --dir other/cluster
+    check 0 secret as "$owner" ./flotilla get key
+
+    # The owner shares the cluster, and `up` does not pass off the running nodes as private.
+    as "$owner" "${down[@]}"
+    as "$owner" "${up[@]}" --insecure > up.log
+    check 0 secret as "$other" ./flotilla get key
+    check 0 'every account of this host can use nodes 1' as "$owner" "${up[@]}"
+    as "$owner" "${down[@]}"
+
+    # An earlier release has left the directory readable. A node is first started by hand, and then by `up`.
+    chmod -R go+rX home/cluster
+    local cluster
+    cluster=$(sed -n 's/^cluster = "\(.*\)"/\1/p' home/cluster/cluster.toml)
+    setpriv --reuid "$owner" --regid "$owner" --clear-groups ./flotilla node --node 1 --cluster "$cluster" \
+        --dir home/cluster/node-1/data --listen 127.0.0.1:7101 --http '[::1]:7201' \
+        --controllers 1=127.0.0.1:7401,2=127.0.0.1:7402 > 1.log 2>&1 &
+    pids[1]=$!
+    expect ' 200' as "$owner" "${curl[@]}" 'http://[::1]:7201/healthz'
+    check 0 "$denied.* 403" as "$other" "${curl[@]}" 'http://[::1]:7201/healthz'
+    stop TERM 1
+    as "$owner" "${up[@]}" > up.log
+    check 5 "$denied" as "$other" ./flotilla get key
+    check 1 'Permission denied' as "$other" cat home/cluster/node-1/log
+
+    # A user namespace without a map shows all accounts as one.
+    check 2 'cannot keep other accounts out.*--insecure' unshare --user ./flotilla up --detach --dir sandboxed
+    [[ ! -e sandboxed ]]
 }
 
 "$scenario"
