@@ -189,22 +189,31 @@ mod tests {
         }
     }
 
-    #[test]
-    fn owner_is_found_in_each_address_family_until_it_closes_its_socket() {
+    fn assert_found_until_closed(listen: &str, host: &str) {
         let own = rustix::process::geteuid().as_raw();
-        let mapped = "::ffff:127.0.0.1";
-        for (listen, host) in
-            [("127.0.0.1", "127.0.0.1"), ("127.0.0.1", mapped), (mapped, "127.0.0.1"), ("::1", "::1")]
-        {
-            let listener = TcpListener::bind((listen, 0)).expect("this test needs IPv6 on loopback");
-            let (client, _server, local, peer) = connect(&listener, host);
-            assert_uid(local, peer, Some(own));
-            // As `nc -N` does, before it reads the reply.
-            client.shutdown(Shutdown::Write).unwrap();
-            assert_uid(local, peer, Some(own));
-            drop(client);
-            wait_until_closed(local, peer);
-            assert_uid(local, peer, None);
+        let listener = TcpListener::bind((listen, 0)).expect("the loopback interface has this address");
+        let (client, _server, local, peer) = connect(&listener, host);
+        assert_uid(local, peer, Some(own));
+        // As `nc -N` does, before it reads the reply.
+        client.shutdown(Shutdown::Write).unwrap();
+        assert_uid(local, peer, Some(own));
+        drop(client);
+        wait_until_closed(local, peer);
+        assert_uid(local, peer, None);
+    }
+
+    #[test]
+    fn owner_is_found_until_it_closes_its_socket() {
+        assert_found_until_closed("127.0.0.1", "127.0.0.1");
+    }
+
+    mod full {
+        #[test]
+        fn owner_is_found_with_ipv6_and_mapped_addresses() {
+            let mapped = "::ffff:127.0.0.1";
+            for (listen, host) in [("127.0.0.1", mapped), (mapped, "127.0.0.1"), ("::1", "::1")] {
+                super::assert_found_until_closed(listen, host);
+            }
         }
     }
 
