@@ -239,7 +239,7 @@ impl Acceptor {
             return;
         };
         let port = self.port;
-        let is_http = port == Port::Http;
+        let is_http = self.limits.resource == ResourceKind::HttpConnections;
         let answer = async move {
             let mut stream: Box<dyn Socket> = match tls {
                 Some(tls) => tls::accept(tls, port, stream).await?.0,
