@@ -6,6 +6,7 @@
 //!   PREFIX/continuous/CHAIN/SEGMENT/N.json           point N; written after its rows
 //!   PREFIX/continuous/bases/CHAIN-JOB.json           the place of a dump in the chain
 //!   PREFIX/continuous/promoted/RESTORE               empty; an operator has promoted that standby
+//!   PREFIX/continuous/promoted/CHAIN-N               empty; a standby was promoted at that point
 //!   PREFIX/continuous/ended/CHAIN                    empty; the source ended that chain and kept serving
 //!   PREFIX/writers/N.json                            a claim, which names the prefix's writer
 //! ```
@@ -84,8 +85,13 @@ pub struct Point {
 pub struct PointSource {
     /// Its bootstrap id.
     pub bootstrap: u64,
-    /// The client addresses of its controller's nodes.
+    /// The client addresses of its nodes, starting with those of the controller.
     pub addresses: Vec<String>,
+}
+
+impl PointSource {
+    /// The number of addresses that a source records, and that a standby asks.
+    pub const ADDRESSES_MAX: usize = 16;
 }
 
 impl Point {

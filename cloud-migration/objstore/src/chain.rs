@@ -328,16 +328,26 @@ impl Target {
         }
     }
 
-    /// Records that an operator has promoted the standby whose restore has the id `restore`.
+    /// Records that an operator has promoted the standby whose restore has the id `restore`, at point
+    /// `number` of `chain`.
     ///
     /// # Errors
     /// Returns a [request error](ObjstoreError#request-errors).
-    pub async fn put_promotion(&self, restore: u64) -> Result<(), ObjstoreError> {
+    pub async fn put_promotion(&self, restore: u64, chain: u64, number: u64) -> Result<(), ObjstoreError> {
         // A write could create a bucket or directory that is lost again.
         if !self.list_chains().await?.is_empty() {
             self.put(&promotion_key(restore), Bytes::new(), WriteMode::Overwrite).await?;
+            self.put(&promoted_point_key(chain, number), Bytes::new(), WriteMode::Overwrite).await?;
         }
         Ok(())
+    }
+
+    /// Returns whether [`Self::put_promotion`] has recorded that some standby was promoted at `point`.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors).
+    pub async fn has_promotion_at(&self, point: &Point) -> Result<bool, ObjstoreError> {
+        Ok(self.head(&promoted_point_key(point.chain, point.number)).await?.is_some())
     }
 
     /// Returns whether [`Self::put_promotion`] has recorded the promotion of `restore`.
@@ -613,6 +623,10 @@ impl ChainScan<'_> {
 
 fn end_key(chain: u64) -> String {
     format!("{CONTINUOUS_PREFIX}ended/{chain:06}")
+}
+
+fn promoted_point_key(chain: u64, number: u64) -> String {
+    format!("{CONTINUOUS_PREFIX}promoted/{chain:06}-{number:010}")
 }
 
 fn promotion_key(restore: u64) -> String {

@@ -16,6 +16,8 @@ use crate::target::{Target, WriteMode};
 
 /// The number of claims that retention leaves. The older one replaces the newer if that is corrupt.
 const CLAIMS_KEPT: usize = 2;
+/// How the name of a scheduled backup begins, which is with its year.
+const NAME_PREFIX: &str = "2";
 /// The number of objects that are listed to find a scheduled backup.
 const LIST_BATCH: usize = 200;
 /// How many points a writer may have written and not recorded.
@@ -70,7 +72,7 @@ pub enum Ownership {
     /// It may write the next claim: the one that it has recorded, or the first.
     Claimable,
     /// It goes on with periodic backups that it has taken beside another cluster's since before there were
-    /// claims. Their names differ by the cluster id, and it touches no chain.
+    /// claims. It deletes only its own, and touches no chain.
     Shared,
     /// It must not write, for this reason.
     Foreign(String),
@@ -82,13 +84,26 @@ impl Target {
     /// # Errors
     /// Returns a [request error](ObjstoreError#request-errors), or [`ObjstoreError::Key`] without its key.
     pub async fn read_claims(&self) -> Result<Claims, ObjstoreError> {
+        self.read_claims_skipping(|_| false).await
+    }
+
+    /// Like [`Self::read_claims`], and passes over those whose key is missing. Only a takeover may do that: a
+    /// replaced writer would otherwise find its own claim.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors).
+    pub async fn read_claims_for_takeover(&self) -> Result<Claims, ObjstoreError> {
+        self.read_claims_skipping(|error| matches!(error, ObjstoreError::Key(_))).await
+    }
+
+    async fn read_claims_skipping(&self, skips: fn(&ObjstoreError) -> bool) -> Result<Claims, ObjstoreError> {
         let numbers = self.list_claims().await?;
         let last_number = numbers.last().copied().unwrap_or(0);
         for number in numbers.into_iter().rev() {
             match self.get_json(Claim::key(number), Claim::from_json).await {
                 Ok(None) => {}
                 Ok(newest) => return Ok(Claims { newest, last_number }),
-                Err(error) if error.code() == "dump_damaged" => {}
+                Err(error) if error.code() == "dump_damaged" || skips(&error) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -126,9 +141,7 @@ impl Target {
             None => self.newest_chain_start().await?.map(|point| point.cluster),
         };
         if let Some(cluster) = cluster.filter(|cluster| *cluster != writer.cluster) {
-            if let Some(name) = writer.periodic_backup.as_ref().filter(|_| first_chain == 0)
-                && self.head(&format!("{name}/{MANIFEST_NAME}")).await?.is_some()
-            {
+            if first_chain == 0 && self.has_periodic_backup(writer).await? {
                 return Ok(Ownership::Shared);
             }
             let own = &writer.cluster;
@@ -155,10 +168,12 @@ impl Target {
                 None => return foreign(Writer::OLD_COPY),
             },
         };
-        if self.has_unknown_points(writer, first_chain).await? {
-            foreign(Writer::OLD_COPY)
-        } else {
+        if !self.has_unknown_points(writer, first_chain).await? {
             Ok(ownership)
+        } else if claims.newest.is_none() && self.has_periodic_backup(writer).await? {
+            Ok(Ownership::Shared)
+        } else {
+            foreign(Writer::OLD_COPY)
         }
     }
 
@@ -229,6 +244,21 @@ impl Target {
         )))
     }
 
+    /// Returns the name of the newest complete scheduled backup. It lists the files of all of them.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors).
+    pub async fn newest_scheduled_backup(&self) -> Result<Option<String>, ObjstoreError> {
+        let objects = self.list_objects(NAME_PREFIX).await?;
+        let names = objects.iter().filter_map(|it| it.key.strip_suffix(MANIFEST_NAME)?.strip_suffix('/'));
+        Ok(names.filter(|name| Writer::is_scheduled_name(name)).max().map(str::to_owned))
+    }
+
+    async fn has_periodic_backup(&self, writer: &Writer) -> Result<bool, ObjstoreError> {
+        let Some(name) = &writer.periodic_backup else { return Ok(false) };
+        Ok(self.head(&format!("{name}/{MANIFEST_NAME}")).await?.is_some())
+    }
+
     /// Returns whether a chain has points that `writer` cannot have written. Those of the chains before
     /// `first_chain` are known to be foreign.
     async fn has_unknown_points(&self, writer: &Writer, first_chain: u64) -> Result<bool, ObjstoreError> {
@@ -251,8 +281,7 @@ impl Target {
 
     /// Returns whether there is a point, or any file of a scheduled backup.
     async fn has_backups(&self) -> Result<bool, ObjstoreError> {
-        // The name of a scheduled backup begins with its year.
-        let objects = self.list_some_objects("2", LIST_BATCH).await?;
+        let objects = self.list_some_objects(NAME_PREFIX, LIST_BATCH).await?;
         Ok(objects.iter().any(|object| Writer::is_scheduled_name(&object.key))
             || self.has_later_chain(0).await?)
     }
@@ -282,7 +311,7 @@ impl Target {
 impl Writer {
     /// The reason for refusing a cluster whose state is older than the prefix.
     pub const OLD_COPY: &str = "it has backups of this cluster that are newer than the cluster's own state, so \
-                                this is a copy of its disks, or its controller has lost data";
+                                this is a copy of its disks, its controller has lost data, or the URL has changed";
 
     /// Returns whether `name` begins like that of a scheduled backup, `20261230T050127Z-m7-a1-54058a51`.
     pub fn is_scheduled_name(name: &str) -> bool {

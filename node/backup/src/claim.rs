@@ -36,8 +36,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 #[derive(Debug, thiserror::Error)]
 pub enum ClaimError {
     #[error(
-        "this cluster may not write to {url}: {reason}; choose another prefix, or replace its writer with \
-         `flotilla backup schedule {url} --take-over`, which deletes nothing"
+        "this cluster may not write to {url}: {reason}; choose another prefix. To go on from that backup \
+         instead, restore it into an empty cluster, and then run `flotilla backup schedule {url} --take-over` \
+         there, which deletes nothing"
     )]
     Foreign { url: String, reason: String },
     #[error(transparent)]
@@ -91,7 +92,10 @@ pub async fn claim(
     let token = context.env.random.next_u64().max(1);
     for _ in 0..STEPS_MAX {
         let writer = read_writer(context, schedule).await?;
-        let claims = Box::pin(target.read_claims()).await?;
+        let claims = match intent {
+            Intent::TakeOver => Box::pin(target.read_claims_for_takeover()).await?,
+            Intent::Check | Intent::Renew => Box::pin(target.read_claims()).await?,
+        };
         let records = writer.token != 0 || context.topology.current().config.cluster_version >= THIRD;
         let next =
             ClaimRecord { url: url.to_owned(), token, previous_token: claims.token(), ..Default::default() };

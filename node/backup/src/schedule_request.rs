@@ -68,6 +68,12 @@ pub async fn refuse_target(
         if take_over { (Intent::TakeOver, TAKEOVER_TIMEOUT) } else { (Intent::Check, CLAIM_TIMEOUT) };
     let claimed = async { claim(context, &archive::open(&context.env, schedule)?, schedule, intent).await };
     match timeout(limit, Box::pin(claimed)).await {
+        Ok(Err(error @ ClaimError::Target(ObjstoreError::Key(_)))) if !take_over => {
+            let message = format!(
+                "{error}. If the backups there have another key, --take-over leaves them as they are"
+            );
+            Some(failed(ChangeCode::Invalid, JobFailure { message, ..error.to_failure() }))
+        }
         Ok(Err(error)) if is_permanent(&error) => Some(failed(ChangeCode::Invalid, error.to_failure())),
         Ok(Err(error)) if take_over => Some(failed(ChangeCode::Refused, error.to_failure())),
         Err(_) if take_over => {

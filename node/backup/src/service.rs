@@ -527,6 +527,10 @@ impl MigrationService for MigrationHandler {
                 format!("endpoints: expected addresses as host:port, of at most {bytes_max} bytes in all");
             return Err(Status::invalid_argument(message));
         }
+        if let Some(message) = Box::pin(super::cutover::refuse_cancellation(&self.context, &request)).await {
+            audit::outcome(ChangeCode::Invalid.as_str_name());
+            return Ok(Response::new(schedule_request::refusal(ChangeCode::Invalid, message)));
+        }
         let kind = Some(Kind::ChangeCutover(request));
         self.propose_command(0, Command { id: 0, epoch: 0, kind }).await.map(Response::new)
     }

@@ -134,3 +134,15 @@ async fn orphans_of_unknown_migrations_can_be_left_out() {
     assert_eq!(Vec::from_iter(others), ["m2-a1-ours"]);
     assert_eq!(Vec::from_iter(orphans.objects.iter().map(|it| &it.key)), ["m1-a1-ours/g1/s0-0.kvd"]);
 }
+
+#[tokio::test]
+async fn periodic_backups_go_on_beside_the_chain_of_a_predecessor_without_claims() {
+    let backup = Backup::new();
+    backup.add_chain(1, 1..=3, &[0]);
+    backup.write(&format!("{DUMP}/MANIFEST.json"), b"{}");
+    backup.write("20280101T000000Z-m2-a1-ours/g1/s0-0.kvd", b"");
+    let successor =
+        Writer { has_scheduled: true, periodic_backup: Some(DUMP.to_owned()), ..cluster(2, 0, 0) };
+    assert_eq!(ownership(&backup.target, &successor).await, Ownership::Shared);
+    assert_eq!(backup.target.newest_scheduled_backup().await.unwrap().as_deref(), Some(DUMP));
+}

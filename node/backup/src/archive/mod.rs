@@ -375,8 +375,11 @@ fn record_of(point: &Point, base: Option<Base>) -> RecordPoint {
 }
 
 fn source_of(registry: &Registry) -> PointSource {
-    let replicas = registry.group(0).into_iter().flat_map(|controller| &controller.replicas);
-    let addresses = replicas.filter_map(|replica| Some(registry.node(replica.node)?.address.clone()));
+    let mut nodes: Vec<_> = registry.nodes.iter().collect();
+    nodes.sort_by_key(|node| {
+        !registry.group(0).is_some_and(|controller| controller.has_replica_on(node.node))
+    });
+    let addresses = nodes.into_iter().take(PointSource::ADDRESSES_MAX).map(|node| node.address.clone());
     PointSource { bootstrap: registry.bootstrap, addresses: addresses.collect() }
 }
 

@@ -209,6 +209,9 @@ async fn check_point(
             format_time_millis(point.time_ms)
         )));
     }
+    if at_ms == 0 && !request.follow {
+        Box::pin(check_is_newest(target, &request.url, &point)).await?;
+    }
     loop {
         let checked = match corrupt_dumps.get(&base.url(&request.url)) {
             Some(failure) => Err(RestoreError::Standby(failure.clone())),
@@ -220,6 +223,30 @@ async fn check_point(
             Err(error) => base = Box::pin(target.previous_base(&base)).await?.ok_or(error)?,
         }
     }
+}
+
+/// Fails if the schedule at `url` has gone on without points after `point`, its last one.
+async fn check_is_newest(target: &Target, url: &str, point: &Point) -> Result<(), RestoreError> {
+    let is_taken_over = match target.read_claims().await {
+        // The points are readable, so the claim's key is that of a later writer or a later rotation.
+        Err(ObjstoreError::Key(_)) => true,
+        claims => claims?.newest.is_some_and(|claim| claim.first_chain > point.chain),
+    };
+    if !is_taken_over && !target.has_end(point.chain).await? {
+        return Ok(());
+    }
+    let time = format_time_millis(point.time_ms);
+    // A name begins with the same digits as a time, up to the second.
+    let second = |text: &str| text.chars().filter(char::is_ascii_digit).take(14).collect::<String>();
+    let newer = match target.newest_scheduled_backup().await?.filter(|name| second(name) > second(&time)) {
+        Some(name) => format!("restore the newer full backup {}/{name}", url.trim_end_matches('/')),
+        None if is_taken_over => "wait for the first backup of the prefix's new writer".to_owned(),
+        None => return Ok(()),
+    };
+    Err(RestoreError::Refused(format!(
+        "the continuous backup has ended, and its last point is not the newest state; {newer}, or use --at \
+         {time} for that point"
+    )))
 }
 
 /// Lets the standby catch up with the backup, unless the request says otherwise, and publishes it.
@@ -289,7 +316,12 @@ pub(super) async fn promote(
 /// Tries to tell the source of the promotion. If a cutover to this standby has fenced it, it stays fenced.
 async fn announce_promotion(context: &BackupContext, record: &RestoreRecord, standby: &Standby) {
     let put = async {
-        open(context, &record.url, &standby.credentials, FAIL_FAST)?.put_promotion(record.id).await?;
+        // The standby may have advanced between `standby` and its promotion.
+        let Standby { base, stop_point, .. } =
+            latest(context).await?.and_then(|it| it.standby).unwrap_or_default();
+        open(context, &record.url, &standby.credentials, FAIL_FAST)?
+            .put_promotion(record.id, base.chain, stop_point)
+            .await?;
         Ok::<(), RestoreError>(())
     };
     if !matches!(timeout(ANNOUNCE_TIMEOUT, put).await, Ok(Ok(()))) {

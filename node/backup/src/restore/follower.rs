@@ -11,7 +11,7 @@ use flotilla_cloud_migration::command::Kind;
 use flotilla_cloud_migration::restore::{StagedPoint, StandbyAction, StandbyStep};
 use flotilla_cloud_migration::{RestoreRecord, Standby};
 use flotilla_dump::{Base, ManifestAccess, Point};
-use flotilla_objstore::{ObjstoreError, RequestOptions, Target};
+use flotilla_objstore::{ObjstoreError, RequestOptions, Target, VerifyDepth};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::api::restore::{FollowStep, base_id};
 use flotilla_types::ShardConfig;
@@ -320,7 +320,7 @@ impl Follower<'_> {
     }
 
     async fn reload(&self, base: &Base) -> Result<(), RestoreError> {
-        // The data is discarded only for a base that is complete, and that has all of it.
+        // The data is discarded only for a base that is intact, and that has all of it.
         let target = self.open(RequestOptions::default())?;
         let first = Box::pin(target.check_first_point(base)).await?;
         Box::pin(check_history(&target, &self.standby, &first)).await?;
@@ -328,6 +328,13 @@ impl Follower<'_> {
             check_base(self.context, &self.record.url, &self.standby.credentials, base).await?;
         self.check_source(&cluster)?;
         let url = base.url.clone();
+        if self.standby.point != 0 {
+            let dump = open(self.context, &url, &self.standby.credentials, RequestOptions::default())?;
+            let report = Box::pin(dump.verify(VerifyDepth::Deep, |_| ())).await?;
+            if let Some((_, error)) = report.damaged.into_iter().next() {
+                return Err(error.into());
+            }
+        }
         self.propose(StandbyStep::Reload(base)).await?;
         warn!(url, "the standby cannot continue from its point, and starts again from a newer base");
         Ok(())

@@ -1,7 +1,7 @@
 //! Decides whether the source of a standby may still be running, before a promotion without `force`.
 //!
 //! The lack of recent points does not show that it is lost: it may have turned them off, or be unable to
-//! write them. So the source must not have announced their end, and none of its controller's nodes may
+//! write them. So the source must not have announced their end, and none of its nodes may
 //! answer.
 
 use std::time::Duration;
@@ -21,8 +21,6 @@ use crate::BackupContext;
 const SOURCE_SILENCE_MS: u64 = 20_000;
 /// How long a node of the source gets to answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The number of addresses that are asked. A controller has fewer replicas, but a bucket may hold anything.
-const PROBES_MAX: usize = 16;
 
 /// Returns why the source may still be running, if it may. `last` is the last point that it has written.
 ///
@@ -43,6 +41,10 @@ pub(super) async fn why_running(
         format!("its node at {} answers", address.escape_debug())
     } else if let Err(message) = check_points_have_stopped(last, context.env.clock.now_ms()) {
         return Ok(Some(message));
+    } else if target.has_promotion_at(last).await? {
+        let message = "another standby was promoted at the backup's last point, so both would accept writes; if \
+                       that one is down for good, add --force";
+        return Ok(Some(message.to_owned()));
     } else if last.source.is_none() {
         "its release does not record where to ask it".to_owned()
     } else {
@@ -80,7 +82,8 @@ async fn answering_node<'a>(context: &BackupContext, source: &'a PointSource) ->
     let registry = context.topology.current().registry;
     // In another network, the source's names may be those of this cluster's nodes.
     let is_own = |address: &String| registry.nodes.iter().any(|node| node.address == *address);
-    let addresses: Vec<_> = source.addresses.iter().filter(|it| !is_own(it)).take(PROBES_MAX).collect();
+    let addresses: Vec<_> =
+        source.addresses.iter().filter(|it| !is_own(it)).take(PointSource::ADDRESSES_MAX).collect();
     let probes: Vec<_> =
         addresses.iter().map(|address| answers(context, address, source.bootstrap)).collect();
     let answered = join_all(probes).await;

@@ -84,8 +84,9 @@ async fn only_its_writer_changes_a_backup_and_the_standby_keeps_its_data() {
 
     let list = async || reinstalled.flotilla(&["--json", "backup", "list", &url]).await.json();
     let before = list().await;
-    let take_over = [&url, "--take-over", "--continuous=200ms", "--every=1s", "--keep=1", "--wait"];
-    schedule(&reinstalled, &take_over).await.expect(0, &[]);
+    schedule(&reinstalled, &[&url, "--take-over", "--wait"]).await.expect(0, &[]);
+    reinstalled.flotilla(&["restore", &url]).await.expect(1, &["is not the newest state", "--at"]);
+    schedule(&reinstalled, &["--continuous=200ms", "--every=1s", "--keep=1", "--wait"]).await.expect(0, &[]);
     let first = wait_for(&reinstalled, "a backup", |it| it["last_good"]["url"].is_string()).await;
     let first = first["last_good"]["url"].as_str().expect("a URL").trim_start_matches("file://");
     wait_for(&reinstalled, "retention has run", |_| !std::path::Path::new(first).exists()).await;
