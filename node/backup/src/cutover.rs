@@ -120,6 +120,21 @@ async fn is_promoted(
     found.map_err(|error| error.to_string())
 }
 
+/// Returns the message that refuses `request`, if that would lift the fence although the bucket shows that an
+/// operator has promoted the standby. An outage of the bucket must not keep an operator from cancelling.
+pub async fn refuse_cancellation(context: &BackupContext, request: &ChangeCutoverRequest) -> Option<String> {
+    if request.state() != CutoverState::Cancelling || request.force {
+        return None;
+    }
+    let machine = context.replicas.controller().filter(|group| group.is_leader())?.machine();
+    let cutover = machine.backups().cutover.as_ref().filter(|cutover| cutover.id == request.id)?;
+    Box::pin(is_promoted(context, &machine, cutover)).await.ok()?.then(|| {
+        "the standby was promoted, so the source must stay fenced; finish the cutover with --to, or destroy \
+         the standby and cancel with --force"
+            .to_owned()
+    })
+}
+
 async fn reconcile(context: &BackupContext, machine: &ShardCtrler, cutover: &Cutover) {
     let needs_fence = cutover.state().needs_fence();
     let next = match cutover.state() {

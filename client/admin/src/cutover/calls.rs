@@ -1,12 +1,19 @@
 //! The RPCs of a cutover. All are idempotent, so they need no request ids.
 
+use std::time::Duration;
+
 use flotilla_client::rpc::{LeaderCall, RpcClient};
 use flotilla_client::{Admin, ClientError};
-use flotilla_proto::migration_v1::{ChangeCode, ChangeCutoverRequest, GetBackupsRequest, GetBackupsResponse};
+use flotilla_proto::migration_v1::{
+    ChangeCode, ChangeCutoverRequest, CutoverState, GetBackupsRequest, GetBackupsResponse,
+};
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
 use tonic::Status;
 
 use super::CutoverError;
+
+/// How long the source's leader may work on a cancellation, for which it looks for a promotion in the bucket.
+const CANCEL_WORK_TIME: Duration = Duration::from_secs(4);
 
 /// Reads a cluster's records of backups, cutover and restore linearizably.
 pub(super) async fn get_backups(admin: &Admin) -> Result<GetBackupsResponse, ClientError> {
@@ -19,7 +26,11 @@ pub(super) async fn change(
     source: &Admin,
     request: ChangeCutoverRequest,
 ) -> Result<Option<String>, CutoverError> {
-    let call = LeaderCall::write(format!("the change of the cutover to {}", request.state().name()), request);
+    let state = request.state();
+    let mut call = LeaderCall::write(format!("the change of the cutover to {}", state.name()), request);
+    if state == CutoverState::Cancelling {
+        call.work_time = CANCEL_WORK_TIME;
+    }
     let response = call.run(source.client()).await.map_err(CutoverError::Source)?;
     match response.code() {
         ChangeCode::Accepted => Ok(None),

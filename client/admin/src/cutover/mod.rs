@@ -259,9 +259,10 @@ async fn give_up(source: &Admin, standby: &Admin, state: CutoverState, error: Cu
 /// Cancels the cutover in progress, and returns once the source serves clients. Returns `false` if there was
 /// nothing to cancel.
 ///
-/// Until the cutover is committed, this needs no `standby`. Afterwards `standby` must show that its restore
-/// was abandoned, or else the caller must guarantee with `force` that it will never serve clients. After a
-/// recovery of the source's controller, `force` is always needed.
+/// Until the cutover is committed, this needs no `standby`, and the source looks for a promotion in the
+/// bucket. Afterwards `standby` must show that its restore was abandoned, or else the caller must guarantee
+/// with `force` that it will never serve clients. After a recovery of the source's controller, `force` is
+/// always needed.
 ///
 /// # Errors
 /// [`CutoverError::Refused`] if the cutover is done, or if the standby has been or may still be opened.

@@ -1,7 +1,9 @@
-//! After a cutover or a promotion, the new cluster is backed up, or else is unhealthy.
+//! After a cutover or a promotion, the new cluster is backed up or else unhealthy, and the old one
+//! stays fenced.
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
+use flotilla_admin::cutover;
 use flotilla_admin::health::ProblemKind;
 use flotilla_cloud_migration::CutoverState;
 use flotilla_proto::restore_v1::RunRequest;
@@ -69,4 +71,16 @@ async fn successor_without_its_bucket_serves_and_is_unhealthy() {
     assert_eq!(source.cutover_state(), CutoverState::Done);
     standby.client.put("after", "cutover").await.unwrap();
     assert!(lacks_backup(&standby).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancellation_without_the_standby_finds_its_promotion_in_the_bucket() {
+    let (source, standby) = Box::pin(source_and_standby([SUPPORTED; 2])).await;
+    cut_over_until(&source, &standby, CutoverState::Fencing).await;
+    sleep(5 * SECOND).await;
+    restore(&standby, RunRequest { promote: true, force: true, ..RunRequest::default() }).await.unwrap();
+    let refusal = cutover::cancel(&source.client.admin(), None, false).await.unwrap_err();
+    assert!(refusal.to_string().contains("the standby was promoted"), "{refusal}");
+    assert_eq!(source.cutover_state(), CutoverState::Fenced);
+    assert!(cutover::cancel(&source.client.admin(), None, true).await.unwrap());
 }
