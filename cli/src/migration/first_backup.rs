@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use flotilla_admin::health::{ProblemKind, schedule_problems};
-use flotilla_proto::migration_v1::{GetBackupsRequest, GetBackupsResponse};
+use flotilla_proto::migration_v1::{Backups, GetBackupsRequest, GetBackupsResponse, RestoreOutcome};
 use tokio::time::sleep;
 
 use super::client::MigrationClient;
@@ -32,7 +32,15 @@ impl FirstBackup {
         let Some(backups) = response.backups.as_ref().filter(|it| it.schedule.is_some()) else {
             return Self::Unscheduled;
         };
-        if backups.chain.as_ref().map_or(!backups.kept.is_empty(), |chain| chain.base > 0) {
+        let newest_ms = match &backups.chain {
+            Some(chain) => (chain.base > 0).then_some(chain.restorable_ms),
+            None => backups.kept.last().map(|record| record.taken_ms),
+        };
+        // A backup from before a restore is that of an empty cluster.
+        let restore = response.restore.as_ref().filter(|it| it.outcome() != RestoreOutcome::Abandoned);
+        let is_refused =
+            backups.last_failure.as_ref().is_some_and(|it| it.code == Backups::FOREIGN_TARGET_CODE);
+        if !is_refused && newest_ms >= Some(restore.map_or(0, |restore| restore.opened_ms)) {
             return Self::Restorable;
         }
         // Setting the schedule ends the delay, so a failure from before that does not count.
@@ -73,7 +81,7 @@ pub async fn wait(client: &MigrationClient) -> Result<()> {
     match FirstBackup::of(&watch(client, Duration::MAX).await?) {
         FirstBackup::Restorable => Ok(()),
         FirstBackup::Failing(cause) => Err(exit::failure(format!(
-            "the schedule is set, but has no backup yet: {cause}; remove the cause, and the cluster retries"
+            "the schedule is set, but its backup fails: {cause}; remove the cause, and the cluster retries"
         ))),
         FirstBackup::Unscheduled | FirstBackup::Pending => {
             Err(exit::failure("there is no backup schedule; set one with `flotilla backup schedule URL`"))
@@ -101,7 +109,9 @@ pub async fn warn_if_unscheduled(client: &MigrationClient) {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_proto::migration_v1::{BackupRecord, BackupSchedule, Backups, ChainRecord, JobFailure};
+    use flotilla_proto::migration_v1::{
+        BackupRecord, BackupSchedule, ChainRecord, JobFailure, RestoreRecord,
+    };
 
     use super::*;
 
@@ -123,6 +133,9 @@ mod tests {
 
         let dumped = Backups { kept: vec![BackupRecord::default()], ..new };
         assert_eq!(at(1, &dumped), FirstBackup::Restorable);
+        let restore = Some(RestoreRecord { opened_ms: 1, ..RestoreRecord::default() });
+        let restored = GetBackupsResponse { backups: Some(dumped.clone()), restore, ..Default::default() };
+        assert_eq!(FirstBackup::of(&restored), FirstBackup::Pending);
         let chain = ChainRecord { error: "slow".into(), ..ChainRecord::default() };
         let continuous = Backups { chain: Some(chain.clone()), ..dumped };
         assert_eq!(at(60_000, &continuous), FirstBackup::Pending);

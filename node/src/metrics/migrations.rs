@@ -150,7 +150,7 @@ fn encode_backups(
     )?;
     page.gauges(
         "flotilla_backup_overdue_seconds",
-        "Time by which the scheduled backup is overdue, or since a restore has left the cluster without one.",
+        "Time by which the scheduled backup is overdue, or since the schedule was lost. Otherwise 0.",
         time(&|backups| match backups.unscheduled_since_ms {
             0 => backups.overdue_ms(now_ms, is_job_running),
             since_ms => now_ms.checked_sub(since_ms),

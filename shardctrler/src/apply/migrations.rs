@@ -43,23 +43,29 @@ pub(crate) fn apply(
         _ => apply_to_store(batch, request, now_ms),
     }?;
     if was_restoring {
-        note_missing_schedule(batch);
+        demand_backup(batch);
     }
     Ok(result)
 }
 
-/// Records that the restore which was open is now published, and that its data has lost its backup schedule.
-/// The cluster is unhealthy until the schedule is set or removed.
-fn note_missing_schedule(batch: &mut CtrlerWriteBatch<'_, '_, '_>) {
+/// Runs after a command on an open restore. If that is now published, no backup has its data: the cluster's
+/// own schedule becomes due. If the data has lost its schedule, the cluster is unhealthy until one is set or
+/// removed.
+fn demand_backup(batch: &mut CtrlerWriteBatch<'_, '_, '_>) {
     let Some(restore) = batch.latest_restore.as_deref() else { return };
-    if batch.latest_config.cluster_version >= THIRD
-        && restore.outcome() == RestoreOutcome::Published
-        && batch.backups.schedule.is_none()
-        && (restore.standby.is_some() || is_scheduled_backup(&restore.url))
-    {
-        let backups = Backups { unscheduled_since_ms: restore.ended_ms, ..(*batch.backups).clone() };
-        batch.put_backups(backups);
+    if batch.latest_config.cluster_version < THIRD || restore.outcome() != RestoreOutcome::Published {
+        return;
     }
+    let mut backups = (*batch.backups).clone();
+    if backups.schedule.is_some() {
+        backups.due_ms = backups.due_ms.min(restore.ended_ms);
+        backups.retry_ms = 0;
+    } else if restore.standby.is_some() || is_scheduled_backup(&restore.url) {
+        backups.unscheduled_since_ms = restore.ended_ms;
+    } else {
+        return;
+    }
+    batch.put_backups(backups);
 }
 
 /// Returns whether `url` ends in a name that a schedule gives its backups, as in `20270131T030000Z-m7-a1`.
@@ -93,7 +99,14 @@ fn apply_with_users(
     match step {
         _ if result.is_err() => {}
         StandbyStep::Publish(()) => super::access::store(batch, merged),
-        _ => batch.put(&RowKey::StandbyAccess, &backup),
+        _ => {
+            batch.put(&RowKey::StandbyAccess, &backup);
+            // If the clusters share a CA, a revoked certificate of root must not administer the standby.
+            if batch.latest_config.cluster_version >= THIRD {
+                let own = (*batch.access).clone();
+                super::access::store(batch, AccessRules { revoked_serials: merged.revoked_serials, ..own });
+            }
+        }
     }
     Ok(result)
 }

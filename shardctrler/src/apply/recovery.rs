@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use flotilla_cloud_migration::command::{Empty, Kind as JobKind};
 use flotilla_cloud_migration::{Backups, ChainRecord, Cutover, CutoverState};
 use flotilla_types::clock::raised_counter;
+use flotilla_types::cluster_version::THIRD;
 use flotilla_types::limits::{GROUPS_MAX, NODES_MAX, REPLICAS_MAX, SHARDS_MAX};
 use flotilla_types::{EngineError, ShardConfig};
 
@@ -155,6 +156,10 @@ fn begin(
     now_ms: u64,
 ) -> Result<(), EngineError> {
     if let Some((registry, config)) = request.registry.as_ref().zip(request.config.as_ref()) {
+        // A controller that is rebuilt from nothing cannot know whether the cluster had a backup schedule.
+        if !batch.is_bootstrapped() && config.cluster_version >= THIRD {
+            batch.put_backups(Backups { unscheduled_since_ms: now_ms.max(1), ..Backups::default() });
+        }
         adopt_topology(batch, registry, config, planned);
         raise_fencing_tokens(batch, now_ms);
         adopt_access(batch, request.access.as_ref(), planned);

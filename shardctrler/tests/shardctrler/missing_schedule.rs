@@ -2,7 +2,7 @@
 
 use flotilla_cloud_migration::command::{Kind as JobKind, RestoreAction, RestoreStep, SetSchedule};
 use flotilla_cloud_migration::{BackupSchedule, JobTarget};
-use flotilla_shardctrler_testkit::TestCtrler;
+use flotilla_shardctrler_testkit::{TestCtrler, migration};
 use flotilla_types::cluster_version::{SECOND, THIRD};
 
 use crate::access::Cluster;
@@ -23,14 +23,17 @@ fn end_restore(cluster: &mut Cluster, url: &str, end: RestoreStep) {
     }
 }
 
-fn set_schedule(cluster: &mut Cluster, url: Option<&str>) {
-    let schedule = url.map(|url| BackupSchedule {
+fn schedule(url: &str) -> BackupSchedule {
+    BackupSchedule {
         target: Some(JobTarget { url: url.into(), ..JobTarget::default() }),
         interval_ms: 60_000,
         keep: 1,
         ..BackupSchedule::default()
-    });
-    cluster.job(JobKind::SetSchedule(SetSchedule { schedule }));
+    }
+}
+
+fn set_schedule(cluster: &mut Cluster, url: Option<&str>) {
+    cluster.job(JobKind::SetSchedule(SetSchedule { schedule: url.map(schedule) }));
 }
 
 fn is_marked(cluster: &Cluster) -> bool {
@@ -62,4 +65,15 @@ fn decision_of_an_operator_outlasts_a_repeated_restore() {
         end_restore(&mut cluster, SCHEDULED, RestoreStep::Publish);
         assert!(!is_marked(&cluster), "{decision:?}");
     }
+}
+
+#[test]
+fn own_schedule_is_due_after_a_restore() {
+    let mut cluster = Cluster(TestCtrler::with_one_group(THIRD));
+    // The other commands are applied at 1 ms, so to them this backup is due in the future.
+    let set = JobKind::SetSchedule(SetSchedule { schedule: Some(schedule("s3://b/own")) });
+    cluster.0.apply_at(1000, migration(0, 0, set));
+    assert!(!cluster.0.state_machine.backups().is_due(1));
+    end_restore(&mut cluster, SCHEDULED, RestoreStep::Publish);
+    assert!(cluster.0.state_machine.backups().is_due(1));
 }

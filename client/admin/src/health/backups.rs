@@ -132,12 +132,18 @@ pub fn schedule_problems(response: &GetBackupsResponse, now_ms: u64) -> Vec<Prob
     let problem = |message: String, next_step| Problem::new(ProblemKind::BackupFailing, message, next_step);
     let mut problems = Vec::new();
     if backups.unscheduled_since_ms != 0 {
-        let url = response.restore.as_ref().map_or("a backup", |restore| &restore.url);
+        let cause = match &response.restore {
+            Some(restore) => format!(
+                "it was restored from {}, and a backup includes no schedule and no cluster settings",
+                restore.url
+            ),
+            None => "a recovery has rebuilt its controller".to_owned(),
+        };
         let missing = Problem::new(
             ProblemKind::NoBackup,
-            format!("this cluster was restored from {url}, and has no backup schedule, unlike its source"),
-            "set one with `flotilla backup schedule URL`, or do without with `flotilla backup schedule \
-             --remove`; also review `flotilla ctl settings`, which no backup includes",
+            format!("this cluster has no backup schedule: {cause}"),
+            "set one with `flotilla backup schedule URL`, adding --take-over for the previous URL, or do \
+             without with `flotilla backup schedule --remove`",
         );
         problems.push(missing.aged(now_ms, response.now_ms.checked_sub(backups.unscheduled_since_ms)));
     }

@@ -103,7 +103,7 @@ kinds! {
     TransactionStuck "transaction_stuck" Warning false;
     /// The backup schedule fails or is overdue.
     BackupFailing "backup_failing" Warning false;
-    /// The cluster has replaced one with a backup schedule, and no operator has set or declined its own.
+    /// A restore or a recovery has lost the backup schedule, and no operator has set or declined one since.
     NoBackup "no_backup" Warning false;
     /// A node is about to run out of memory.
     MemoryLow "memory_low" Warning false;

@@ -215,6 +215,7 @@ async fn controller_is_rebuilt_without_any_survivor() {
     recover(&cluster, "apply", &["--yes", "--dir", &dir]).await.expect(0, &["Start node 2"]);
     cluster.restart(&[2]);
     cluster.flotilla(&["recover", "verify"]).await.expect(0, &["complete"]);
+    cluster.flotilla(&["status"]).await.expect(1, &["no backup schedule: a recovery"]);
     cluster.join(&client, &[(2, &[2])]).await;
     for shard in 0..SHARDS {
         assert_eq!(read(&client, shard).await.as_deref(), Some("kept"), "shard {shard}");
