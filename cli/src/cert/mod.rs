@@ -8,9 +8,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
-use flotilla_env::tls::Subject;
+use flotilla_env::tls::{Certificate, Subject};
+use flotilla_env::{Clock, SystemClock};
 use flotilla_proto::ctrl_v1::access::{ROOT, check_user_name};
+use flotilla_proto::duration::format_time;
 use serde_json::json;
+use x509_parser::pem::parse_x509_pem;
 
 use crate::output::Existing;
 use crate::{GlobalArgs, duration, exit, output};
@@ -119,6 +122,21 @@ fn parse_user(name: &str) -> Result<String, String> {
     Ok(name.to_owned())
 }
 
+/// Issues a certificate, and names the one that it replaces, whose serial number is recorded nowhere else.
+fn issue(dir: &CertsDir, subject: &Subject, hosts: &[String], options: &IssueArgs) -> Result<Vec<PathBuf>> {
+    let pem = std::fs::read(dir.files_of(subject).0).unwrap_or_default();
+    let old = parse_x509_pem(&pem).ok().and_then(|(_, pem)| Certificate::from_der(&pem.contents).ok());
+    let files = dir.issue(subject, hosts, options.lifetime, options.existing())?;
+    if let Some(old) = old.filter(|old| old.not_after_ms > SystemClock.now_ms()) {
+        output::stderr_line(format_args!(
+            "the replaced certificate expires at {}; to refuse it before that, run `flotilla user revoke-cert {}`",
+            format_time(old.not_after_ms),
+            old.serial
+        ));
+    }
+    Ok(files)
+}
+
 /// Runs `flotilla cert`.
 pub fn run(global: &GlobalArgs, args: CertArgs) -> Result<()> {
     let dir = CertsDir::new(args.certs_dir, args.ca_key);
@@ -128,11 +146,11 @@ pub fn run(global: &GlobalArgs, args: CertArgs) -> Result<()> {
             (dir.create_ca(lifetime)?, "next, run `flotilla cert create-node` for each node")
         }
         CertCommand::CreateNode { node, hosts, options } => (
-            dir.issue(&Subject::Node(node), &hosts, options.lifetime, options.existing())?,
+            issue(&dir, &Subject::Node(node), &hosts, &options)?,
             "copy both files and ca.crt to the node's --certs-dir; a running node reloads them",
         ),
         CertCommand::CreateClient { user, options } => (
-            dir.issue(&Subject::User(user), &[], options.lifetime, options.existing())?,
+            issue(&dir, &Subject::User(user), &[], &options)?,
             "pass them as --cert and --key, and ca.crt as --ca-cert",
         ),
         CertCommand::RotateCa(CaArgs { lifetime }) => (

@@ -143,7 +143,8 @@ fn nothing_is_overwritten_unasked_and_bad_input_changes_nothing() {
     }
     let serial = || certs.load("client-root").certificate().unwrap().serial;
     let first = serial();
-    certs.run("create-client root --overwrite");
+    let replaced = run(&certs.arguments("create-client root --overwrite"));
+    assert!(replaced.err.contains(&format!("user revoke-cert {first}`")), "{}", replaced.err);
     assert_ne!(serial(), first);
     let listed = certs.run("list");
     assert!(
