@@ -14,7 +14,8 @@ async fn connect(node: &Arc<NodeQuota>, access: &Access, user: &'static str) -> 
     for _ in 0..16 {
         let quota = node.connect();
         quota.set_port(ResourceKind::GrpcConnections, 16);
-        let mut request = As::Token(user).request("/flotilla.v1.Kv/Get");
+        let sender = if access.is_enforced() { As::Token(user) } else { As::Anonymous };
+        let mut request = sender.request("/flotilla.v1.Kv/Get");
         request.extensions_mut().insert(quota.clone());
         match call(access, Port::Client, request).await {
             Ok(_) => admitted.push(quota),
