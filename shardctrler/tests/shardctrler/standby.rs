@@ -9,7 +9,8 @@ use flotilla_cloud_migration::{JobFailure, Standby, StandbyBase};
 use flotilla_shardctrler::Code;
 use flotilla_shardctrler::api::AccessRules;
 use flotilla_shardctrler::api::access::UserState;
-use flotilla_shardctrler_testkit::migration;
+use flotilla_shardctrler_testkit::{TestCtrler, migration};
+use flotilla_types::cluster_version::{FIRST, SECOND, THIRD};
 
 use crate::access::Cluster;
 
@@ -28,7 +29,12 @@ fn promote(min_point: u64, confirmed: Option<&AccessRules>) -> StandbyStep {
 
 /// Opens a standby, and applies steps, each with the revision that its sender has seen and the expected code.
 fn run<const N: usize>(steps: [(u64, StandbyStep, Code); N]) -> Cluster {
-    let mut cluster = Cluster::new();
+    run_at(FIRST, steps)
+}
+
+/// Like [`run`], at the cluster version `version`.
+fn run_at<const N: usize>(version: u32, steps: [(u64, StandbyStep, Code); N]) -> Cluster {
+    let mut cluster = Cluster(TestCtrler::with_one_group(version));
     // The second request resumes the first.
     for restore in [7, 8] {
         let standby = Some(Box::new(Standby { follows: true, base: base(1), ..Standby::default() }));
@@ -111,5 +117,15 @@ fn users_are_those_of_the_published_point_and_are_enabled_only_if_the_source_con
         ]);
         assert_eq!(cluster.rules().users.len(), 1);
         assert_eq!(cluster.user("alice").state(), state);
+    }
+}
+
+#[test]
+fn standby_refuses_the_certificates_that_its_source_has_revoked_before_it_opens() {
+    let rules = AccessRules { revoked_serials: vec!["bad".to_owned()], ..Cluster::with_alice().rules() };
+    for version in [SECOND, THIRD] {
+        let cluster =
+            run_at(version, [(0, Begin(()), Code::Ok), (1, commit(5, Some(rules.clone())), Code::Ok)]);
+        assert_eq!((cluster.rules().is_revoked("bad"), cluster.rules().users.len()), (version == THIRD, 0));
     }
 }
