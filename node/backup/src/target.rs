@@ -129,14 +129,17 @@ pub fn is_scheduled(job: &Job) -> bool {
 
 /// Returns how long `job` waits for other credentials or settings to cure `error`, if it does.
 ///
-/// Until the upload begins, it waits only for expired credentials, so that wrong ones fail it early.
+/// Credentials that worked in `init` can expire or be replaced during the dump. The job's first write comes
+/// after that, so any other refusal of it, such as a missing permission, fails the job at once.
 pub fn credentials_wait(job: &Job, error: &ObjstoreError) -> Option<Duration> {
+    use Cause::{AzureAuthentication, Expired, Immutable, InvalidToken, UnknownKey};
     let waits = match error {
-        ObjstoreError::Denied { cause: Cause::Expired, .. } => job.state() >= JobState::Dump,
-        ObjstoreError::Denied { cause: Cause::Immutable, .. } => false,
-        ObjstoreError::Denied { .. }
-        | ObjstoreError::Credentials(_)
-        | ObjstoreError::Misconfigured { .. } => job.state() == JobState::Upload,
+        ObjstoreError::Denied {
+            cause: Expired | InvalidToken | AzureAuthentication | UnknownKey, ..
+        }
+        | ObjstoreError::Credentials(_) => job.state() >= JobState::Dump,
+        ObjstoreError::Denied { cause: Immutable, .. } => false,
+        ObjstoreError::Denied { .. } | ObjstoreError::Misconfigured { .. } => job.state() == JobState::Upload,
         _ => false,
     };
     waits.then(|| if is_scheduled(job) { SCHEDULED_CREDENTIALS_WAIT } else { CREDENTIALS_WAIT })
