@@ -23,6 +23,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::BackupContext;
+use crate::claim::{self, ClaimError, Intent};
 use crate::freeze;
 use crate::job_client::JobRpcError;
 use crate::target;
@@ -272,9 +273,38 @@ impl JobOwner {
         }
     }
 
+    /// Checks that this cluster is still the writer of the prefix, if `job` is a backup of its schedule. An
+    /// old copy of the disks resumes the job that was running, which the writer may have completed since.
+    async fn check_claim(&self, job: &Job) -> Result<(), ClaimError> {
+        let controller = self.context.replicas.controller();
+        let schedule = controller.and_then(|group| group.machine().backups().schedule.clone());
+        let prefix = job.target.as_ref().and_then(|target| Some(target.url.rsplit_once('/')?.0));
+        let Some(schedule) = schedule.filter(|it| target::is_scheduled(job) && Some(it.url()) == prefix)
+        else {
+            return Ok(());
+        };
+        let prefix =
+            target::open(&self.context.env, &Job { target: schedule.target.clone(), ..Job::default() })?;
+        Box::pin(claim::claim(&self.context, &prefix, &schedule, Intent::Check)).await.map(drop)
+    }
+
+    /// Returns the outcome of a task that must not write to the target now, or `None` if it may.
+    async fn refuse_write(&self, job: &Job, waited: Duration) -> Option<TaskOutcome> {
+        Some(match self.check_claim(job).await.err()? {
+            ClaimError::Target(error) => self.target_error_outcome(job, &error, waited),
+            error @ (ClaimError::Foreign { .. } | ClaimError::Directory(_)) => {
+                TaskOutcome::Fail(error.to_failure())
+            }
+            error => TaskOutcome::Retry(error.to_string()),
+        })
+    }
+
     /// Uploads the plan, which lists all files, and advances the job to `Upload`. The plan is uploaded before
     /// the files, so that a reader of the object store can tell which files are missing.
     async fn upload_plan(&self, job: &Job, waited: Duration) -> TaskOutcome {
+        if let Some(outcome) = self.refuse_write(job, waited).await {
+            return outcome;
+        }
         let files = match self.context.job_client.files(self.id).await {
             Ok(files) => files,
             Err(error) => return error.into(),
@@ -290,6 +320,9 @@ impl JobOwner {
     /// Checks the uploaded objects, writes the manifest and advances the job to `Done`. The manifest is the
     /// commit point: without it the objects are not a dump.
     async fn upload_manifest(&self, job: &Job, waited: Duration) -> TaskOutcome {
+        if let Some(outcome) = self.refuse_write(job, waited).await {
+            return outcome;
+        }
         let files = match self.context.job_client.files(self.id).await {
             Ok(files) => files,
             Err(error) => return error.into(),
@@ -380,7 +413,12 @@ impl JobOwner {
         Ok(())
     }
 
-    async fn clean_up_target(&self, job: &Job, files: Vec<DumpFile>) -> Result<(), ObjstoreError> {
+    async fn clean_up_target(&self, job: &Job, files: Vec<DumpFile>) -> Result<(), ClaimError> {
+        match self.check_claim(job).await {
+            // The objects may be a complete backup of the prefix's writer.
+            Err(ClaimError::Foreign { .. }) => return Ok(()),
+            checked => checked?,
+        }
         let target = target::open(&self.context.env, job)?;
         let recorded: Vec<ListedUpload> = files
             .into_iter()
