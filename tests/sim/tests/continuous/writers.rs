@@ -13,7 +13,7 @@ use flotilla_types::cluster_version::SUPPORTED;
 use tokio::time::sleep;
 
 use super::scripted::{Cluster, PREFIX, restore, source_and_target};
-use crate::scripted::{SECOND, wait_until};
+use crate::scripted::{SECOND, poll_every, wait_until};
 
 const BACKUP_INTERVAL_MS: u64 = 5000;
 
@@ -42,18 +42,21 @@ async fn restored_value(target: &Cluster, at_ms: u64) -> Vec<u8> {
     target.client.get("key").await.unwrap().unwrap().value.to_vec()
 }
 
-/// The first has the source's id and data. The second also has its bootstrap id, schedule and older claims.
+/// The first has the source's id and data. The second also has its bootstrap id, its schedule, an older claim,
+/// and a running backup that the source has completed since.
 #[tokio::test(start_paused = true)]
 async fn restored_copy_and_old_disks_of_a_lost_source_write_nothing() {
     let (source, target) = Box::pin(source_and_target(BACKUP_INTERVAL_MS, [SUPPORTED; 2])).await;
     source.client.put("key", "old").await.unwrap();
     sleep(2 * SECOND).await;
-    let schedule = backups(&source.world).schedule.unwrap();
+    let schedule = BackupSchedule { keep: 9, ..backups(&source.world).schedule.unwrap() };
+    assert_eq!(set_schedule(&source, schedule.clone(), false).await.code(), ChangeCode::Accepted);
+    poll_every(SECOND / 1000, "a backup runs", || (backups(&source.world).running != 0).then_some(())).await;
     let images: Vec<_> = source.world.hosts().map(|(id, host)| (id, host.disk.image())).collect();
     let copy = start_namesake(&source).await;
     assert_eq!(restored_value(&copy, 0).await, b"old");
     source.client.put("key", "new").await.unwrap();
-    sleep(10 * SECOND).await;
+    sleep(15 * SECOND).await;
     source.world.kill_all();
 
     let refusal = set_schedule(&copy, schedule, false).await;
