@@ -109,9 +109,9 @@ pub(super) fn schedule_request(facts: &Facts, cluster_version: u32) -> Option<Se
     let schedule = facts.backups.schedule.clone().filter(|_| !facts.standby_has_schedule)?;
     let take_over = cluster_version >= THIRD;
     // The standby may know the location, and its credentials, by other names than the source.
-    let url = match facts.restore.url.trim_end_matches('/') {
-        url if take_over => url.to_owned(),
-        url => format!("{url}-{:.8}", facts.standby),
+    let url = match take_over {
+        true => facts.restore.url.clone(),
+        false => format!("{}-{:.8}", facts.restore.url.trim_end_matches('/'), facts.standby),
     };
     let credentials = facts.restore.standby.as_ref()?.credentials.clone();
     let target = Some(JobTarget { url, credentials, ..JobTarget::default() });

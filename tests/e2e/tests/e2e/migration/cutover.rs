@@ -55,11 +55,15 @@ async fn neither_a_promotion_nor_a_recovery_opens_a_second_cluster() {
     let swapped = standby.flotilla(&["migration", "cutover", "--to", &source.endpoints().join(",")]).await;
     swapped.expect(1, &["error: this cluster is a standby"]);
 
+    // A standby with its own schedule leaves the prefix alone, so its last point stays the fenced one.
+    let own = standby.backup_url("own");
+    standby.flotilla(&["backup", "schedule", &own]).await.expect(0, &[]);
+
     // Node 3 misses the fence.
     assert_eq!(source.http(4, SERVING, "").await.0, 200);
     source.stop(&[3]).await;
     let to = standby.endpoints().join(",");
-    source.flotilla(&["migration", "cutover", "--to", &to]).await.expect(0, &["fenced for good"]);
+    source.flotilla(&["migration", "cutover", "--to", &to]).await.expect(0, &["fenced for good", &own]);
     assert_eq!(source.http(4, SERVING, "").await.0, 503);
     assert_eq!(source.http(4, "GET /readyz", "").await.0, 200);
     second.flotilla(&["restore", "--promote"]).await.expect(1, &["a cutover has fenced the source"]);
