@@ -83,8 +83,6 @@ pub struct Point {
 /// The cluster that wrote a point.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PointSource {
-    /// Its bootstrap id.
-    pub bootstrap: u64,
     /// The client addresses of its nodes, starting with those of the controller.
     pub addresses: Vec<String>,
 }

@@ -380,7 +380,7 @@ fn source_of(registry: &Registry) -> PointSource {
         !registry.group(0).is_some_and(|controller| controller.has_replica_on(node.node))
     });
     let addresses = nodes.into_iter().take(PointSource::ADDRESSES_MAX).map(|node| node.address.clone());
-    PointSource { bootstrap: registry.bootstrap, addresses: addresses.collect() }
+    PointSource { addresses: addresses.collect() }
 }
 
 /// Returns whether `last` has writes that the later `cut` lacks, so that the groups run on old disks.

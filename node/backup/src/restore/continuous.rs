@@ -101,8 +101,9 @@ pub(super) async fn check_history(
     }
     Err(RestoreError::Refused(format!(
         "the backup now continues another history, because its prefix was taken over or its source was \
-         recovered or reinstalled. This standby keeps the state of {}: serve it with `flotilla restore --promote \
-         --force`, or discard it with `flotilla restore --abandon --force` and follow again",
+         recovered or reinstalled. This standby keeps the state of {}. If no other cluster serves its \
+         clients, as one does after a cutover, open it with `flotilla restore --promote --force`; or discard \
+         it with `flotilla restore --abandon --force` and follow again",
         format_time_millis(standby.point_ms)
     )))
 }

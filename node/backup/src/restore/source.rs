@@ -38,7 +38,7 @@ pub(super) async fn why_running(
     let reason = if last.cutover == 0 && target.has_end(last.chain).await? {
         "it turned its continuous backup off".to_owned()
     } else if let Some(address) = answering {
-        format!("its node at {} answers", address.escape_debug())
+        format!("a node answers at its address {}", address.escape_debug())
     } else if let Err(message) = check_points_have_stopped(last, context.env.clock.now_ms()) {
         return Ok(Some(message));
     } else if target.has_promotion_at(last).await? {
@@ -77,30 +77,30 @@ fn check_points_have_stopped(last: &Point, now_ms: u64) -> Result<(), String> {
     }
 }
 
-/// Returns an address at which a node of `source` answers, or a node that does not say whose it is.
+/// Returns an address of `source` at which a node answers, so that its clients may be served there.
 async fn answering_node<'a>(context: &BackupContext, source: &'a PointSource) -> Option<&'a String> {
     let registry = context.topology.current().registry;
     // In another network, the source's names may be those of this cluster's nodes.
     let is_own = |address: &String| registry.nodes.iter().any(|node| node.address == *address);
     let addresses: Vec<_> =
         source.addresses.iter().filter(|it| !is_own(it)).take(PointSource::ADDRESSES_MAX).collect();
-    let probes: Vec<_> =
-        addresses.iter().map(|address| answers(context, address, source.bootstrap)).collect();
+    let probes: Vec<_> = addresses.iter().map(|address| answers(context, address)).collect();
     let answered = join_all(probes).await;
     addresses.into_iter().zip(answered).find_map(|(address, is_answered)| is_answered.then_some(address))
 }
 
-async fn answers(context: &BackupContext, address: &str, bootstrap: u64) -> bool {
-    use EndpointErrorKind::{Busy, Denied, Incompatible, Tls};
-    let Ok(node) = RpcClient::connect(&context.env, address, ConnectionClass::Client, None) else {
+/// Returns whether a node of any cluster answers. It refuses the call, because that is a node's and goes to a
+/// client port, which unlike a peer port is often reachable from another cluster.
+async fn answers(context: &BackupContext, address: &str) -> bool {
+    use EndpointErrorKind::{Busy, Denied, Incompatible, PeerPort, Tls, WrongCluster};
+    let Ok(node) = RpcClient::connect(&context.direct, address, ConnectionClass::Client, None) else {
         return false;
     };
-    match with_timeout(PROBE_TIMEOUT, node.call(GetStatusRequest { gid: Some(0) })).await {
-        Ok(status) => status.bootstrap == bootstrap,
-        Err(status) => {
-            matches!(EndpointError::from_status(address, &status).kind, Busy | Denied | Incompatible | Tls)
-        }
-    }
+    let Err(status) = with_timeout(PROBE_TIMEOUT, node.call(GetStatusRequest { gid: Some(0) })).await else {
+        return true;
+    };
+    let kind = EndpointError::from_status(address, &status).kind;
+    matches!(kind, Busy | Denied | Incompatible | PeerPort | Tls | WrongCluster)
 }
 
 #[cfg(test)]
