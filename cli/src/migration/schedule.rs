@@ -81,7 +81,7 @@ pub struct ScheduleArgs {
     #[arg(long = "no-credentials", id = "no_credentials", conflicts_with = "credentials")]
     _no_credentials: bool,
     /// Become the writer of a URL that holds another cluster's backups. They stay, but that cluster can add
-    /// no more, and `restore URL` gives this cluster's data unless --at selects an earlier time
+    /// no more. With --continuous, `restore URL` then gives this cluster's data, and --at the earlier ones
     #[arg(long)]
     take_over: bool,
     /// Do not check now that the target is writable

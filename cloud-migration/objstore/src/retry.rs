@@ -247,7 +247,7 @@ impl From<object_store::Error> for RequestFailure {
     }
 }
 
-/// Lets a source of credentials fail. [`RequestFailure::find`] takes the failure out again.
+/// Lets a source of credentials fail. `RequestFailure::find` takes the failure out again.
 impl From<RequestFailure> for object_store::Error {
     fn from(failure: RequestFailure) -> Self {
         Self::Generic { store: "credentials", source: Box::new(failure) }

@@ -137,7 +137,7 @@ fn has_changed(before: &Writer, after: &Writer) -> bool {
     (before.token, before.point) != (after.token, after.point)
 }
 
-/// Gives up the claim on `url`, because `chain` has writes there that the groups lack, and returns the
+/// Releases the claim on `url`, because `chain` has writes there that the groups lack, and returns the
 /// refusal. Without that, the groups' own writes would hide the difference in the end.
 pub async fn renounce(context: &BackupContext, url: &str, chain: u64) -> ClaimError {
     let renounce = async {
