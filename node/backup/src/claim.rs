@@ -99,7 +99,14 @@ pub async fn claim(
         let records = writer.token != 0 || context.topology.current().config.cluster_version >= THIRD;
         let next =
             ClaimRecord { url: url.to_owned(), token, previous_token: claims.token(), ..Default::default() };
-        match Box::pin(target.ownership(&claims, &writer)).await? {
+        let mut ownership = Box::pin(target.ownership(&claims, &writer)).await?;
+        if let Ownership::Own(claim) = &ownership
+            && intent == Intent::TakeOver
+            && !Box::pin(target.is_newest_claim(claim)).await?
+        {
+            ownership = Ownership::Foreign("a later claim has another key".to_owned());
+        }
+        match ownership {
             Ownership::Shared if intent != Intent::TakeOver => return Ok(None),
             Ownership::Own(claim) if intent != Intent::Renew || claim.token == token => {
                 return Ok(Some(claim));

@@ -8,8 +8,8 @@ use flotilla_cloud_migration::command::{
 use flotilla_cloud_migration::job::FreezeAck;
 use flotilla_cloud_migration::tasks::OwnerTask;
 use flotilla_cloud_migration::{
-    Command, Compensation, CompensationKind, DumpFile, FileStage, Job, JobFailure, JobFreeze, JobGroup,
-    JobState,
+    BackupSchedule, Command, Compensation, CompensationKind, DumpFile, FileStage, Job, JobFailure, JobFreeze,
+    JobGroup, JobState, JobTarget,
 };
 use flotilla_dump::{DumpPlan, Manifest, ManifestAccess};
 use flotilla_env::failpoints::failpoint;
@@ -276,13 +276,15 @@ impl JobOwner {
     /// Checks that this cluster is still the writer of the prefix, if `job` is a backup of its schedule. An
     /// old copy of the disks resumes the job that was running, which the writer may have completed since.
     async fn check_claim(&self, job: &Job) -> Result<(), ClaimError> {
+        let Some(own) = job.target.as_ref().filter(|_| target::is_scheduled(job)) else { return Ok(()) };
+        let Some((url, _)) = own.url.rsplit_once('/') else { return Ok(()) };
         let controller = self.context.replicas.controller();
-        let schedule = controller.and_then(|group| group.machine().backups().schedule.clone());
-        let prefix = job.target.as_ref().and_then(|target| Some(target.url.rsplit_once('/')?.0));
-        let Some(schedule) = schedule.filter(|it| target::is_scheduled(job) && Some(it.url()) == prefix)
-        else {
-            return Ok(());
-        };
+        let current = controller.and_then(|group| group.machine().backups().schedule.clone());
+        // The job outlives a schedule that is removed or moved.
+        let schedule = current.filter(|it| it.url() == url).unwrap_or_else(|| BackupSchedule {
+            target: Some(JobTarget { url: url.to_owned(), ..own.clone() }),
+            ..BackupSchedule::default()
+        });
         let prefix =
             target::open(&self.context.env, &Job { target: schedule.target.clone(), ..Job::default() })?;
         Box::pin(claim::claim(&self.context, &prefix, &schedule, Intent::Check)).await.map(drop)
@@ -416,7 +418,7 @@ impl JobOwner {
     async fn clean_up_target(&self, job: &Job, files: Vec<DumpFile>) -> Result<(), ClaimError> {
         match self.check_claim(job).await {
             // The objects may be a complete backup of the prefix's writer.
-            Err(ClaimError::Foreign { .. }) => return Ok(()),
+            Err(ClaimError::Foreign { .. } | ClaimError::Target(ObjstoreError::Key(_))) => return Ok(()),
             checked => checked?,
         }
         let target = target::open(&self.context.env, job)?;

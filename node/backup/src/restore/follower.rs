@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_cloud_migration::command::Kind;
 use flotilla_cloud_migration::restore::{StagedPoint, StandbyAction, StandbyStep};
-use flotilla_cloud_migration::{RestoreRecord, Standby};
+use flotilla_cloud_migration::{JobFailure, RestoreRecord, Standby};
 use flotilla_dump::{Base, ManifestAccess, Point};
 use flotilla_objstore::{ObjstoreError, RequestOptions, Target, VerifyDepth};
 use flotilla_raft_store::Group;
@@ -18,6 +18,7 @@ use flotilla_types::ShardConfig;
 use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::mutants::{self, Mutant};
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
@@ -46,11 +47,14 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The delay after any other failure.
 const LONG_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The time after which a damaged base is read again, in case it has been repaired.
+const DAMAGED_BASE_DELAY: Duration = Duration::from_secs(3600);
 /// The number of points that are read at a time, and share a round, while the restore catches up.
 const WINDOW_POINTS_MAX: u64 = 16;
 
 /// Runs until the node stops.
 pub async fn run(context: BackupContext) {
+    let damaged = Mutex::default();
     loop {
         let Some((record, standby, config)) = restore_to_drive(&context) else {
             sleep_until(context.store.aligned_deadline(IDLE_INTERVAL)).await;
@@ -66,7 +70,15 @@ pub async fn run(context: BackupContext) {
                 sleep(INTERRUPT_INTERVAL).await;
             }
         };
-        let follower = Follower { context: &context, record, standby, config, is_open: false, access: None };
+        let follower = Follower {
+            context: &context,
+            damaged: &damaged,
+            record,
+            standby,
+            config,
+            is_open: false,
+            access: None,
+        };
         tokio::select! {
             biased;
             () = Box::pin(follower.attempt()) => {}
@@ -83,9 +95,17 @@ fn restore_to_drive(context: &BackupContext) -> Option<(Arc<RestoreRecord>, Stan
     Some((record, standby, machine.latest_config().clone()))
 }
 
+/// A base that an earlier attempt has read whole. Doing that at each retry would cost much traffic.
+struct DamagedBase {
+    url: String,
+    failure: JobFailure,
+    found_at: Instant,
+}
+
 /// One attempt, which lasts until a failure, a new base or the end of the restore.
 struct Follower<'r> {
     context: &'r BackupContext,
+    damaged: &'r Mutex<Vec<DamagedBase>>,
     record: Arc<RestoreRecord>,
     /// The state as this attempt has left it. It is never read again: that would defeat the compare-and-set.
     standby: Standby,
@@ -100,7 +120,11 @@ struct Follower<'r> {
 impl Follower<'_> {
     async fn attempt(mut self) {
         let Err(error) = Box::pin(self.drive()).await else { return };
-        let can_reload = error.is_permanent() && !matches!(error, RestoreError::Refused(_));
+        let can_reload = match error {
+            RestoreError::Refused(_) => false,
+            RestoreError::Standby(_) => true,
+            _ => error.is_permanent(),
+        };
         if can_reload && matches!(Box::pin(self.skip_to_newest_base()).await, Ok(true)) {
             return;
         }
@@ -329,15 +353,29 @@ impl Follower<'_> {
         self.check_source(&cluster)?;
         let url = base.url.clone();
         if self.standby.point != 0 {
-            let dump = open(self.context, &url, &self.standby.credentials, RequestOptions::default())?;
-            let report = Box::pin(dump.verify(VerifyDepth::Deep, |_| ())).await?;
-            if let Some((_, error)) = report.damaged.into_iter().next() {
-                return Err(error.into());
-            }
+            Box::pin(self.verify_base(&url)).await?;
         }
         self.propose(StandbyStep::Reload(base)).await?;
         warn!(url, "the standby cannot continue from its point, and starts again from a newer base");
         Ok(())
+    }
+
+    /// Reads every byte of the base at `url`, unless it was recently found damaged.
+    async fn verify_base(&self, url: &str) -> Result<(), RestoreError> {
+        self.damaged.lock().retain(|base| base.found_at.elapsed() < DAMAGED_BASE_DELAY);
+        if let Some(base) = self.damaged.lock().iter().find(|base| base.url == url) {
+            return Err(RestoreError::Standby(base.failure.clone()));
+        }
+        let dump = open(self.context, url, &self.standby.credentials, RequestOptions::default())?;
+        let report = Box::pin(dump.verify(VerifyDepth::Deep, |_| ())).await?;
+        let Some((_, error)) = report.damaged.into_iter().next() else { return Ok(()) };
+        let error = RestoreError::from(error);
+        if !error.is_retryable() {
+            let base =
+                DamagedBase { url: url.to_owned(), failure: error.to_failure(), found_at: Instant::now() };
+            self.damaged.lock().push(base);
+        }
+        Err(error)
     }
 
     fn check_source(&self, cluster: &str) -> Result<(), RestoreError> {

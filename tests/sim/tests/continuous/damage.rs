@@ -74,6 +74,36 @@ async fn standby_follows_and_is_promoted_despite_damage_to_what_it_has_already_r
 }
 
 #[tokio::test(start_paused = true)]
+async fn standby_keeps_its_data_until_a_new_chain_has_an_intact_base() {
+    let (source, standby) = Box::pin(source_and_standby([SUPPORTED; 2])).await;
+    let start_chain = async || {
+        let old = backups(&source).chain.unwrap().id;
+        change_schedule(&source, 0, |schedule| (schedule.point_interval_ms, schedule.keep) = (0, 9)).await;
+        change_schedule(&source, 0, |schedule| schedule.point_interval_ms = 1000).await;
+        let is_ready = || backups(&source).chain.filter(|chain| chain.id > old && chain.base != 0);
+        wait_until("a new chain", is_ready).await.id
+    };
+    let followed_chain = || {
+        let chain_of = |node: &flotilla_node::Node| {
+            let group = node.replicas().controller()?;
+            Some(group.machine().latest_restore()?.open_standby()?.base.chain)
+        };
+        standby.world.hosts().filter_map(|(_, host)| host.with_node(chain_of).flatten()).max()
+    };
+    sleep(5 * SECOND).await;
+    let first = followed_chain();
+    standby.world.set_store_reachable(false);
+    start_chain().await;
+    source.world.object_store.damage(&newest_file(&source), |bytes| Some(vec![0; bytes.len()]));
+    standby.world.set_store_reachable(true);
+    sleep(60 * SECOND).await;
+    assert_eq!(followed_chain(), first);
+
+    let intact = start_chain().await;
+    wait_until("the standby reloads", || followed_chain().filter(|chain| *chain == intact)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn restore_of_the_newest_point_does_not_fall_back_to_an_older_chain() {
     let (source, target) = Box::pin(source_and_target(3_600_000, [SUPPORTED; 2])).await;
     let at_ms = backups(&source).chain.unwrap().time_ms;

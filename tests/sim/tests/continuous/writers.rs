@@ -73,6 +73,27 @@ async fn restored_copy_and_old_disks_of_a_lost_source_write_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn old_disks_without_their_schedule_do_not_clean_up_a_backup_that_was_completed() {
+    let (source, _) = Box::pin(source_and_target(BACKUP_INTERVAL_MS, [SUPPORTED; 2])).await;
+    let schedule = BackupSchedule { keep: 9, ..backups(&source.world).schedule.unwrap() };
+    assert_eq!(set_schedule(&source, schedule, false).await.code(), ChangeCode::Accepted);
+    poll_every(SECOND / 1000, "a backup runs", || (backups(&source.world).running != 0).then_some(())).await;
+    let images: Vec<_> = source.world.hosts().map(|(id, host)| (id, host.disk.image())).collect();
+    sleep(15 * SECOND).await;
+    source.world.kill_all();
+
+    let writes = source.world.store_writes().len();
+    images.into_iter().for_each(|(id, image)| source.world.revert_disk(id, image));
+    source.world.set_store_reachable(false);
+    source.world.start_all();
+    schedule_workload::set(&MigrationWorkload::new(source.world.clone()), 0, None).await.unwrap();
+    sleep(180 * SECOND).await;
+    source.world.set_store_reachable(true);
+    wait_until("the job is cleaned up", || (!controller_state(&source.world).1).then_some(())).await;
+    assert_eq!(source.world.store_writes()[writes..], [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn takeover_stops_a_source_that_serves_and_keeps_its_backups() {
     let (source, target) = Box::pin(source_and_target(BACKUP_INTERVAL_MS, [SUPPORTED; 2])).await;
     let other = start_namesake(&source).await;
