@@ -10,7 +10,9 @@ use flotilla_client::rpc::{RpcClient, with_timeout};
 use flotilla_client::{EndpointError, EndpointErrorKind};
 use flotilla_dump::{Point, PointSource};
 use flotilla_env::net::ConnectionClass;
+use flotilla_node_base::options::PEER_PORT_OFFSET;
 use flotilla_objstore::{ObjstoreError, Target};
+use flotilla_proto::ctrl_v1::NodeRecord;
 use flotilla_proto::duration::format_time_millis;
 use flotilla_proto::kv_v1::GetStatusRequest;
 use futures::future::join_all;
@@ -81,12 +83,21 @@ fn check_points_have_stopped(last: &Point, now_ms: u64) -> Result<(), String> {
 async fn answering_node<'a>(context: &BackupContext, source: &'a PointSource) -> Option<&'a String> {
     let registry = context.topology.current().registry;
     // In another network, the source's names may be those of this cluster's nodes.
-    let is_own = |address: &String| registry.nodes.iter().any(|node| node.address == *address);
+    let is_own = |address: &String| registry.nodes.iter().any(|node| has_address(node, address));
     let addresses: Vec<_> =
         source.addresses.iter().filter(|it| !is_own(it)).take(PointSource::ADDRESSES_MAX).collect();
     let probes: Vec<_> = addresses.iter().map(|address| answers(context, address)).collect();
     let answered = join_all(probes).await;
     addresses.into_iter().zip(answered).find_map(|(address, is_answered)| is_answered.then_some(address))
+}
+
+/// Returns whether `node` advertises the client address `address`, or has it behind a forwarded port.
+fn has_address(node: &NodeRecord, address: &str) -> bool {
+    let beside_peer_port = || {
+        let (host, port) = node.peer_address.rsplit_once(':')?;
+        Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_sub(PEER_PORT_OFFSET)?))
+    };
+    node.address == address || beside_peer_port().is_some_and(|own| own == address)
 }
 
 /// Returns whether a node of any cluster answers. It refuses the call, because that is a node's and goes to a

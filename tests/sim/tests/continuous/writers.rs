@@ -42,8 +42,8 @@ async fn restored_value(target: &Cluster, at_ms: u64) -> Vec<u8> {
     target.client.get("key").await.unwrap().unwrap().value.to_vec()
 }
 
-/// The first has the source's id and data. The second also has its bootstrap id, its schedule, an older claim,
-/// and a running backup that the source has completed since.
+/// The first has the source's id and data. The second also has its bootstrap id, its schedule, an older
+/// claim, and a running backup that the source has completed since.
 #[tokio::test(start_paused = true)]
 async fn restored_copy_and_old_disks_of_a_lost_source_write_nothing() {
     let (source, target) = Box::pin(source_and_target(BACKUP_INTERVAL_MS, [SUPPORTED; 2])).await;
