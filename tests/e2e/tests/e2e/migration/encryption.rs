@@ -8,6 +8,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use flotilla_dump::Point;
 use flotilla_e2e::cluster::{Cluster, binary, eventually};
 use flotilla_e2e::migration_fixture::{BACKUP_KEY, TIMEOUT};
 use flotilla_e2e::rows::{assert_scan, make_rows, put_all, scan_all};
@@ -127,7 +128,7 @@ async fn damage_in_a_continuous_backup_is_named_and_leaves_the_cluster_ready_for
     let follow = ["restore", &url, "--follow"];
     let objects = files(&root);
     let find = |suffix: &str| objects.iter().rfind(|path| path.to_str().unwrap().ends_with(suffix)).unwrap();
-    let point_path = find(&format!("{:010}.json", point.number));
+    let point_path = find(&Point::key(point.chain, point.number));
     for (path, offset, reason, command) in [
         (find(".kvd"), 60, "fails authentication", &restore[..]),
         (find(".kvd"), 60, "fails authentication", &follow[..]),
