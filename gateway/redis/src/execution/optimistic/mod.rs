@@ -384,6 +384,10 @@ impl<'a> Execution<'a> {
     async fn run(&mut self) -> Result<Option<Vec<BatchOutcome>>, Error> {
         self.prepare_overlay();
         let mut deadline = Instant::now() + TIMEOUT_DEFAULT;
+        if self.is_large {
+            // Each of its runs takes seconds, and longer on a busy host.
+            deadline = deadline.max(self.deadline);
+        }
         let mut outcomes: Option<Vec<BatchOutcome>> = None;
         let mut run_started: Option<Instant> = None;
         self.runs = 0;

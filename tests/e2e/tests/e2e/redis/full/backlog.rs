@@ -55,7 +55,7 @@ async fn beside_writes(cluster: &Cluster, request: &[&str], write: &str) -> Stri
 #[tokio::test(flavor = "multi_thread")]
 async fn backlog_is_cleaned_up_with_one_request_while_others_write() {
     let cluster =
-        start(Cluster::single_node().weight(Weight::Medium).setting("memory_limit_bytes", 4_u64 << 30)).await;
+        start(Cluster::single_node().weight(Weight::Heavy).setting("memory_limit_bytes", 4_u64 << 30)).await;
     let mut client = Connection::open(&cluster, 1).await;
 
     let add_job = "redis.call('rpush', 'wait', i) redis.call('hset', 'job:' .. i, 'n', i)";
@@ -75,7 +75,7 @@ async fn backlog_is_cleaned_up_with_one_request_while_others_write() {
     assert!(values == format!("*200000{}", "\r\n$1\r\nv".repeat(200_000)), "{values:.200}");
     assert_eq!(beside_writes(&cluster, &with_keys("DEL"), "SET k1 v").await, ":200000");
 
-    fill(&mut client, 1_000_000, 50_000, "redis.call('zadd', 'registry', i, 'job:' .. i)").await;
+    fill(&mut client, 1_000_000, 200_000, "redis.call('zadd', 'registry', i, 'job:' .. i)").await;
     let remove = ["ZREMRANGEBYSCORE", "registry", "0", "100000"];
     assert_eq!(beside_writes(&cluster, &remove, "ZINCRBY registry 1000000 later").await, ":100000");
     client.expect("ZRANK registry job:100001", ":0").await;
