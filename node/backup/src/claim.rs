@@ -37,8 +37,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 pub enum ClaimError {
     #[error(
         "this cluster may not write to {url}: {reason}; choose another prefix. To go on from that backup \
-         instead, restore it into an empty cluster, and then run `flotilla backup schedule {url} --take-over` \
-         there, which deletes nothing"
+         instead, run `flotilla backup schedule {url} --take-over`, which deletes nothing, on a cluster that \
+         has restored it"
     )]
     Foreign { url: String, reason: String },
     #[error(transparent)]

@@ -243,20 +243,27 @@ pub(super) fn check_users(
     }
 }
 
-/// Describes the first of the standby's `own` rules that would change the access of a user of `source`.
+/// Describes the standby's `own` rules that would change the access of a user of `source`. It names all of
+/// them, because `--force` accepts all.
 fn find_conflict(source: &AccessRules, own: &AccessRules) -> Option<String> {
-    if let Some(user) = source.users.iter().find(|it| own.user(&it.name).is_some_and(|own| own != *it)) {
-        return Some(format!("has its own, different user {}; delete it there", user.name));
-    }
-    if let Some(role) = source.roles.iter().find(|it| own.role(&it.name).is_some_and(|own| own != *it)) {
-        return Some(format!("has its own, different role {}; delete it there", role.name));
-    }
+    let users = source.users.iter().filter(|it| own.user(&it.name).is_some_and(|own| own != *it));
+    let roles = source.roles.iter().filter(|it| own.role(&it.name).is_some_and(|own| own != *it));
+    let users = users.map(|user| format!("user {}", user.name));
+    let different: Vec<_> = users.chain(roles.map(|role| format!("role {}", role.name))).collect();
     let is_cut_off = |it: &&User| {
         it.tokens.is_empty() && own.certificate_cutoff_ms(&it.name) > source.certificate_cutoff_ms(&it.name)
     };
-    let name = &source.users.iter().find(is_cut_off)?.name;
-    Some(format!(
-        "has deleted a user {name}, and will refuse the certificates that were issued for that name before, \
-         so that user will need a new one; give the user a token"
-    ))
+    let cut_off: Vec<_> = source.users.iter().filter(is_cut_off).map(|user| user.name.as_str()).collect();
+    let mut problems = Vec::new();
+    if !different.is_empty() {
+        problems.push(format!("has its own, different {}; delete each there", different.join(", ")));
+    }
+    if !cut_off.is_empty() {
+        problems.push(format!(
+            "has deleted users named {}, and will refuse the earlier certificates for those names; give each \
+             such user a token",
+            cut_off.join(", ")
+        ));
+    }
+    (!problems.is_empty()).then(|| problems.join(". It also "))
 }

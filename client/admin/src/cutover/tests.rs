@@ -103,6 +103,13 @@ fn users_must_keep_their_access() {
     let check = |standby| plan::check_users(&report(true, "shop", "writer"), &standby, Options::default());
     assert_eq!(check(report(true, "operator", "admin")), Ok(()));
     assert!(check(report(true, "shop", "reader")).unwrap_err().contains("user shop"));
+    let with_two_users = |role| {
+        let mut both = report(true, "ada", role);
+        both.rules.users.extend(report(true, "shop", role).rules.users);
+        both
+    };
+    let refusal = plan::check_users(&with_two_users("writer"), &with_two_users("reader"), Options::default());
+    assert!(refusal.unwrap_err().contains("user ada, user shop"));
     assert!(check(report(false, "shop", "writer")).unwrap_err().contains("is open"));
     let is_allowed = |enforced, force, insecure| {
         let options = Options { force, insecure, ..Options::default() };

@@ -55,7 +55,7 @@ pub(super) async fn why_running(
     Ok(Some(format!(
         "the source may still be running: {reason}. Both clusters would accept writes, and this one lacks those \
          since {}. If it runs, use `flotilla migration cutover`, which needs its continuous backup. If it is \
-         lost, keep it down and add --force",
+         lost, keep it down and add --force. If a new installation answers, stop that and repeat this",
         format_time_millis(last.time_ms)
     )))
 }
