@@ -664,7 +664,7 @@ mod tests {
         quota.owner_only = Some(owners);
         let mut acceptor = Acceptor { quota: Arc::new(quota), ..acceptor(REDIS_LIMITS).await };
         let address = acceptor.socket.local_addr().expect("bound");
-        // The kernel reports a closed socket as root's, whoever has opened it.
+        // The kernel reports a closed socket as root's, even if another account has opened it.
         let mut closed = TcpStream::connect(address).await.expect("connect");
         closed.write_u8(1).await.expect("write");
         drop(closed);

@@ -1,4 +1,4 @@
-//! A name of a user or a role that is used again, after a deletion or by a restore, gives nobody more rights.
+//! Reusing the name of a user or a role, after a deletion or by a restore, widens no user's rights.
 
 use std::collections::BTreeSet;
 

@@ -55,7 +55,7 @@ pub fn for_version(mut rules: AccessRules, version: u32) -> Result<AccessRules, 
     Ok(rules)
 }
 
-/// Checks, without changing anything, that restoring a backup with these `rules` lets nobody in by accident.
+/// Checks that restoring a backup with these `rules` admits no user by accident. It changes nothing.
 ///
 /// # Errors
 /// Fails if the backup was secured and this cluster is open, unless `request` accepts that. Before cluster
