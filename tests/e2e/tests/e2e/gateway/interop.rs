@@ -70,13 +70,13 @@ async fn write_with_a_field_of_a_later_release_is_refused() {
     let put = json!({"key": "a2V5", "later": true});
     let id = json!({"client": 1, "seq": 1, "issued_at_ms": flotilla_e2e::raw_requests::now_ms()});
     let batch = json!({"commands": [{"command": {"gid": 1, "id": id, "op": {"put": put}}}]});
-    for (file, message, method, request) in [
-        ("flotilla.proto", "message PutRequest {", "flotilla.v1.Kv/Put", put),
-        ("kv.proto", "message Put {", "flotilla.kv.v1.ShardKvService/CommandStream", batch),
+    for (file, changed, message, method, request) in [
+        ("flotilla.proto", "flotilla.proto", "message PutRequest {", "flotilla.v1.Kv/Put", put),
+        ("kv.proto", "op.proto", "message Put {", "flotilla.kv.v1.ShardKvService/CommandStream", batch),
     ] {
-        let text = std::fs::read_to_string(protos.join(file)).expect("the file exists");
+        let text = std::fs::read_to_string(protos.join(changed)).expect("the file exists");
         let later = text.replace(message, &format!("{message} bool later = 99;"));
-        std::fs::write(cluster.dir().join(file), later).expect("the file can be written");
+        std::fs::write(cluster.dir().join(changed), later).expect("the file can be written");
         let mut command = Command::new(&grpcurl);
         command.arg("-import-path").arg(cluster.dir()).arg("-import-path").arg(&protos);
         command.args([
