@@ -6,6 +6,7 @@
 //! * [`blocking`] keeps slow work from delaying the other tasks of a worker thread.
 //! * [`histogram`] counts latencies for the metrics.
 //! * [`platform`] holds the calls that only Linux supports, and their fallbacks.
+//! * [`user_file`] finds and decodes the files that people save.
 //!
 //! The simulator runs this code as it is. What it replaces is in `flotilla-env`.
 
@@ -15,5 +16,6 @@ pub mod memory;
 pub mod platform;
 mod rate_limiter;
 pub mod resource;
+pub mod user_file;
 
 pub use crate::rate_limiter::RateLimiter;
