@@ -63,6 +63,8 @@ pub(crate) struct CallOptions {
 
 /// The default attempt timeout in the first round.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How late a timer may fire in a process that is running.
+const TIMER_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The destination and deadline of one attempt.
 #[derive(Clone, Debug)]
@@ -277,8 +279,8 @@ impl<'a> RetryState<'a> {
         None
     }
 
-    /// Postpones the call's deadline after a failed attempt, so that a slow transfer does not use up the time
-    /// for the next one. `replication_time` is zero for a small request.
+    /// Postpones the call's deadline after a failed attempt, so that neither a slow transfer nor a pause of
+    /// this process uses up the time for the next one. `replication_time` is zero for a small request.
     pub fn exclude_transfer_time(&mut self, target: &AttemptTarget, replication_time: Duration) {
         // A small request that was answered in time has not waited for the transfers on its connection.
         if replication_time.is_zero() && Instant::now() <= target.deadline {
@@ -288,8 +290,11 @@ impl<'a> RetryState<'a> {
         let observed = self.context.connections.last_progress(&target.address);
         // A write that may have been proposed gets the time for its replication once.
         let replicated = self.outcome_unknown.then(|| Instant::now().min(self.started + replication_time));
+        // A timer that fires this late shows that the process was stopped, which says nothing about the node.
+        let timer = target.deadline_from(start).after(observed);
+        let resumed = Some(Instant::now()).filter(|now| *now > timer + TIMER_DELAY_MAX);
         let deadline = Deadline { start, at: self.options.deadline, limit: self.options.limit };
-        self.options.deadline = deadline.after(observed.max(replicated));
+        self.options.deadline = deadline.after(observed.max(replicated).max(resumed));
     }
 
     /// Returns an endpoint that answers, if the call has failed to reach any of the advertised addresses that

@@ -230,8 +230,7 @@ impl Poller {
         let first = self.client.context().env.random.below(shards.len() as u64);
         shards.rotate_left(usize::try_from(first).unwrap_or(0));
         let page = shards.iter().find_map(|shard| Some((*shard, feeds[shard].page_to_read()?)));
-        let needs_poll =
-            shards.iter().any(|shard| feeds[shard].is_behind() || feeds[shard].position.is_none());
+        let needs_poll = shards.iter().any(|shard| feeds[shard].needs_short_poll());
         let pages = self.pages_since_poll.remove(&gid).unwrap_or(0);
         let deadline = self.deadline(&shards);
         let (kind, call) = match page {
@@ -389,6 +388,11 @@ impl Poller {
         let random = &*self.client.context().env.random;
         let delay = earlier.map_or(Duration::ZERO, |count| BACKOFF.delay_after(count, random));
         let time_max = self.options.failure_time_max.map(|max| max - LAST_REQUEST_TIME_MIN.min(max / 4));
+        // The process may have been stopped during the request, so one request alone never ends a watch.
+        let elapsed = match self.options.failure_time_max {
+            Some(max) if !self.options.wait.is_zero() => elapsed.min(max / 3 * 2),
+            _ => elapsed,
+        };
         let retry_at = Instant::now() + delay;
         for shard in shards {
             let failures = self.failures.entry(*shard).or_default();

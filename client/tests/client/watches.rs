@@ -357,6 +357,27 @@ async fn fail_when_unavailable_reports_an_outage_and_checks_the_cursor_at_once()
 }
 
 #[tokio::test]
+async fn pause_of_the_watching_process_is_not_an_outage() {
+    let (cluster, one, _two, client) = two_groups().await;
+    let options = WatchOptions { fail_when_unavailable: true, ..WatchOptions::default() };
+    // The second pause is longer than any deadline can be postponed.
+    for seconds in [25, 3600] {
+        let mut watch = client.watch(ScanRange::Key(key_in(0, 0)), options.clone()).await.unwrap();
+        let polls = one.polls().len();
+        one.on_poll(|_| PollBehavior::Hang);
+        while one.polls().len() == polls {
+            assert!(timeout(Duration::from_millis(5), watch.next()).await.is_err());
+        }
+        one.on_poll(|_| PollBehavior::Serve);
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        tokio::time::resume();
+        cluster.put(key_in(0, 0), "after the pause");
+        assert_eq!(next_event(&mut watch).await.unwrap().value, "after the pause");
+    }
+}
+
+#[tokio::test]
 async fn permanent_error_ends_the_watch_and_keeps_its_cursor() {
     let (cluster, node) = FakeCluster::single().await;
     let client = connect(&[&node]).await;
