@@ -24,7 +24,7 @@ const AFTER_HELP: &str = "\
 Each line has the kind of the event, the key and the value, separated by tabs and escaped as in `scan`. A \
 change is `put`, `delete` or `expired`. With --list there are also `listed`, `list_done` and `reset_shard`, \
 after which the keys of that shard are listed again. With --json, each line also has the version, the shard \
-and the cursor after the event.
+and the cursor after the event. It has `more` if the shard's next change belongs to the same transaction.
 
 The watch continues through leader changes and shard moves, and with --list through a cutover. It exits with \
 3 if a shard is unavailable for longer than --timeout, and with 1 if the cluster no longer has all changes \
@@ -91,6 +91,7 @@ struct Line {
     version: Option<u64>,
     shard: Option<ShardId>,
     expires_at_ms: Option<u64>,
+    more: bool,
 }
 
 /// Runs `flotilla watch`.
@@ -164,6 +165,7 @@ impl Line {
                 version: Some(event.version),
                 shard: Some(event.shard),
                 expires_at_ms: event.expires_at_ms,
+                more: event.more,
             },
             WatchItem::Listed(row) => Self {
                 kind: "listed",
@@ -173,6 +175,7 @@ impl Line {
                 value_type: row.found.value_type,
                 version: Some(row.found.version),
                 expires_at_ms: row.expires_at_ms,
+                more: false,
             },
             WatchItem::ListDone => Self { kind: "list_done", ..Self::default() },
             WatchItem::Reset { shard } => Self { kind: "reset_shard", shard: Some(shard), ..Self::default() },
@@ -202,6 +205,7 @@ impl Line {
         {
             object.extend(number.map(|number| (name.to_owned(), number.into())));
         }
+        object.extend(self.more.then(|| ("more".to_owned(), true.into())));
         object.extend(cursor.map(|cursor| ("cursor".to_owned(), cursor.to_string().into())));
         output::json(&object.into())
     }

@@ -28,6 +28,9 @@ use crate::scan::{COUNTED_BYTES_MAX, check_bounds, collection_name, intersect};
 pub(crate) const RESPONSE_EVENTS_MAX: usize = 1000;
 /// The size of the keys and values at which a response ends.
 const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
+/// A response that has reached this fraction of either limit ends with its transaction. Only a transaction
+/// that is larger than the remainder is divided.
+const FILLED_DIVISOR: usize = 2;
 /// The time between two responses while there are no events. It also bounds how long a watch outlives the
 /// permission that it needs.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -187,7 +190,13 @@ impl Watcher {
             let Some(item) = item else { break };
             if let Some(event) = to_event(item?, source) {
                 bytes += data_bytes(&event);
+                let ends_transaction = !event.more && event.kind() != Kind::Listed;
                 events.push(event);
+                let is_filled = events.len() >= events_max / FILLED_DIVISOR
+                    || bytes >= RESPONSE_BYTES_MAX / FILLED_DIVISOR;
+                if ends_transaction && is_filled {
+                    break;
+                }
             }
         }
         Ok(())
@@ -282,6 +291,7 @@ fn to_event(item: WatchItem, source: &flotilla_client::Watch) -> Option<v1::Even
             version: event.version,
             expires_at_ms: event.expires_at_ms.unwrap_or(0),
             shard: event.shard.get(),
+            more: event.more,
         },
         WatchItem::Listed(row) => v1::Event {
             kind: Kind::Listed.into(),
@@ -291,6 +301,7 @@ fn to_event(item: WatchItem, source: &flotilla_client::Watch) -> Option<v1::Even
             collection: collection_name(row.found.value_type),
             version: row.found.version,
             expires_at_ms: row.expires_at_ms.unwrap_or(0),
+            more: false,
         },
         WatchItem::ListDone => marker(Kind::ListDone),
         WatchItem::Reset { shard } => v1::Event { shard: shard.get(), ..marker(Kind::ResetShard) },

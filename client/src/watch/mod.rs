@@ -26,7 +26,7 @@ use futures::Stream;
 use futures::future::BoxFuture;
 
 pub use self::cursor::WatchCursor;
-use self::feed::Feed;
+use self::feed::{Change, Feed};
 use self::poller::{Feeds, PollOptions, Poller};
 use self::requests::Response;
 use crate::client::Client;
@@ -106,6 +106,8 @@ pub struct WatchEvent {
     pub expires_at_ms: Option<u64>,
     /// The key's shard.
     pub shard: ShardId,
+    /// Whether the next event of this shard belongs to the same transaction. See [`Watch::is_partial`].
+    pub more: bool,
 }
 
 /// The kind of a [`WatchEvent`].
@@ -179,11 +181,11 @@ impl Client {
 /// Every committed change in the range is returned exactly once, through leader changes, restarts and shard
 /// moves, or the watch fails with [`ClientError::Compacted`]. The events of one shard, and so those of one
 /// key, come in the order of their changes. There is no order between shards, so the events of a transaction
-/// across shards arrive separately.
+/// across shards arrive separately. [`Watch::is_partial`] tells where a transaction ends in a shard.
 ///
-/// A watch fetches events only on demand, and buffers about 1 MiB (or one larger value) for each group. A
-/// slow consumer does not slow down writers. It falls behind, and fails once the shard has dropped the events
-/// that it needs.
+/// A watch fetches events only on demand, and buffers 1 to 2 MiB (or larger values) for each group. A slow
+/// consumer does not slow down writers. It falls behind, and fails once the shard has dropped the events that
+/// it needs.
 pub struct Watch {
     poller: Poller,
     feeds: Feeds,
@@ -196,6 +198,8 @@ pub struct Watch {
     /// The shards that are being listed again. The cursor stays at their lost positions until the list is
     /// complete, so a watch that resumes from it resets them again.
     reset_shards: BTreeSet<ShardId>,
+    /// The shards whose last returned event had [`WatchEvent::more`].
+    partial_shards: BTreeSet<ShardId>,
     /// The rest of the latest response. It never ends with a `Step::Advance`, so the cursor changes only
     /// when an item is returned.
     steps: VecDeque<Step>,
@@ -303,6 +307,7 @@ impl Watch {
                 cursor,
                 is_resumable: !is_listing,
                 reset_shards: BTreeSet::new(),
+                partial_shards: BTreeSet::new(),
                 steps,
                 relists,
                 is_listing,
@@ -392,6 +397,15 @@ impl Watch {
         self.is_listing
     }
 
+    /// Returns whether the items so far end inside a list or a transaction. Otherwise, they add up to a state
+    /// that each shard had. A cache that shows its changes only then never shows half of a transaction within
+    /// one `{hashtag}`.
+    ///
+    /// A watch does not know that its first cursor is inside a transaction, so such a cache stores none then.
+    pub fn is_partial(&self) -> bool {
+        self.is_listing || !self.partial_shards.is_empty()
+    }
+
     /// Makes [`Watch::next`] return [`WatchItem::Synced`] once it has returned every write that was
     /// acknowledged before this call, and any list is complete. A cache can use this to read its own writes.
     ///
@@ -430,7 +444,8 @@ impl Watch {
             Step::Return(WatchItem::Listed(row)) => row_bytes(row),
             _ => 0,
         };
-        self.steps.iter().map(step_bytes).sum::<usize>() + self.poller.buffered_bytes()
+        let held_bytes: usize = self.feeds.values().map(Feed::held_bytes).sum();
+        self.steps.iter().map(step_bytes).sum::<usize>() + held_bytes + self.poller.buffered_bytes()
     }
 
     /// Converts the watch into a stream of the results of [`Watch::next`], which ends after an error. Use the
@@ -447,7 +462,16 @@ impl Watch {
             match step {
                 Step::Advance(shard, _) if self.reset_shards.contains(&shard) => {}
                 Step::Advance(shard, version) => self.cursor.set(shard, version),
-                Step::Return(item) => return Some(item),
+                Step::Return(item) => {
+                    match &item {
+                        WatchItem::Event(event) if event.more => _ = self.partial_shards.insert(event.shard),
+                        WatchItem::Event(WatchEvent { shard, .. }) | WatchItem::Reset { shard } => {
+                            self.partial_shards.remove(shard);
+                        }
+                        _ => {}
+                    }
+                    return Some(item);
+                }
             }
         }
         if self.is_listing {
@@ -455,7 +479,7 @@ impl Watch {
                 return None;
             }
             for (shard, feed) in &self.feeds {
-                self.cursor.set(*shard, feed.position.expect("a listed shard has a position"));
+                self.cursor.set(*shard, feed.released().expect("a listed shard has a position"));
             }
             self.is_listing = false;
             self.is_resumable = true;
@@ -504,8 +528,8 @@ impl Watch {
         for (shard, changes) in changes {
             let feed = self.feed(shard);
             let mut events: Vec<_> =
-                feed.on_changes(changes).into_iter().filter_map(|event| to_event(shard, event)).collect();
-            let through = Step::Advance(shard, feed.position.expect("the shard has responded"));
+                feed.on_changes(changes).into_iter().filter_map(|change| to_event(shard, change)).collect();
+            let through = Step::Advance(shard, feed.released().expect("the shard has responded"));
             // The cursor passes the versions after the shard's last event only together with that event.
             let Some(last) = events.pop() else {
                 self.steps.push_front(through);
@@ -555,7 +579,7 @@ fn validate(range: &ScanRange, options: &WatchOptions, shards: &[ShardId]) -> Re
     Err(ClientError::Invalid(message))
 }
 
-fn to_event(shard: ShardId, event: Event) -> Option<WatchEvent> {
+fn to_event(shard: ShardId, Change { event, more }: Change) -> Option<WatchEvent> {
     let kind = match event.kind() {
         EventKind::Put => WatchEventKind::Put,
         EventKind::Delete => WatchEventKind::Delete,
@@ -566,5 +590,5 @@ fn to_event(shard: ShardId, event: Event) -> Option<WatchEvent> {
     let value_type = event.value_type();
     let Event { key, value, version: position, key_version, .. } = event;
     let version = if key_version == 0 { position } else { key_version };
-    Some(WatchEvent { kind, key, value, value_type, version, position, expires_at_ms, shard })
+    Some(WatchEvent { kind, key, value, value_type, version, position, expires_at_ms, shard, more })
 }

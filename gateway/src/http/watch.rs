@@ -71,5 +71,6 @@ fn event_json(event: &v1::Event, keys_only: bool) -> Value {
     object.insert("shard".to_owned(), event.shard.into());
     object
         .extend((event.expires_at_ms > 0).then(|| ("expires_at_ms".to_owned(), event.expires_at_ms.into())));
+    object.extend(event.more.then(|| ("more".to_owned(), true.into())));
     object.into()
 }

@@ -36,6 +36,7 @@ mod read;
 
 use std::ops::Range;
 
+use flotilla_types::cluster_version::THIRD;
 use flotilla_types::{IndexedWriteBatch, ShardId, Wire};
 
 pub use self::archive::ChangedRows;
@@ -172,9 +173,14 @@ impl ShardWriteBatch<'_, '_> {
     }
 
     /// Writes a row for each version after `previous` up to the counter, if the shard has a feed. A version
-    /// that is not among `events` is recorded as skipped.
+    /// that is not among `events` is recorded as skipped. Each event says where the last of `events` is, so
+    /// that a watcher can tell where a transaction ends.
     pub(crate) fn record_events(&mut self, previous: u64, mut events: Vec<Event>) {
         events.sort_unstable_by_key(|event| event.version);
+        if self.cluster_version >= THIRD {
+            let last = events.last().map_or(0, |event| event.version);
+            events.iter_mut().for_each(|event| event.distance_to_last = last - event.version);
+        }
         self.attach_rows(&mut events);
         let prefix = self.prefix();
         let counter = self.state.counter;

@@ -167,6 +167,8 @@ pub enum Watched {
         position: u64,
         /// The change.
         change: Change,
+        /// Whether the shard's next event belongs to the same transaction, if the cluster tells that.
+        more: Option<bool>,
     },
     /// A key of a list.
     Listed {

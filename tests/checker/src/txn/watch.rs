@@ -11,6 +11,8 @@
 //!   delivered. This needs no versions.
 //! - Each event follows from the previous one of its key: an append extends the value, only an existing key
 //!   is removed, and only a key with a short TTL expires.
+//! - Once a shard's event has ended a transaction, no further write of that transaction follows in the shard.
+//!   An event that announces another one is followed by it.
 //! - Events are not trimmed while the watcher is within the retention time.
 //! - In the end, the keys that the watcher knows have the versions that a scan finds.
 //!
@@ -116,6 +118,7 @@ pub(super) fn check(index: &TxnIndex<'_>, records: &[&WatchRecord], findings: &m
 fn coverage(item: &Watched) -> &'static [&'static str] {
     match item {
         Watched::Changed { change: Change::Expired, .. } => &["watch_events", "watch_expired"],
+        Watched::Changed { more: Some(true), .. } => &["watch_events", "watch_events_inside_txns"],
         Watched::Changed { .. } => &["watch_events"],
         Watched::Resumed => &["watch_resumes"],
         Watched::Compacted => &["watch_compacted"],
@@ -180,7 +183,7 @@ impl<'a> KnownChanges<'a> {
         }
         for WatchRecord { item, at_ns, .. } in records.iter().copied() {
             match item {
-                Watched::Changed { key, version, position, change } => {
+                Watched::Changed { key, version, position, change, .. } => {
                     add(key, *version, Some(change.clone()), *at_ns);
                     positions.push(((shard_of(key, shards), *version), *position));
                 }
@@ -290,6 +293,10 @@ struct WatcherState<'a> {
     puts: BTreeSet<(&'a ByteString, usize)>,
     /// For each key, the number of deletes received that no acknowledged transaction accounts for yet.
     deletes: BTreeMap<&'a ByteString, i64>,
+    /// The shards whose last event announced another, with the writers since the last one that did not.
+    open: BTreeMap<u32, Vec<usize>>,
+    /// The shard and the writer of each put up to the end of the shard's last transaction.
+    ended: BTreeSet<(u32, usize)>,
 }
 
 struct Replay<'r, 'a> {
@@ -310,8 +317,9 @@ impl<'a> Replay<'_, 'a> {
                 state.caught_up_ns = *called_ns;
                 state.events_from_ns = if *lists { u64::MAX } else { record.at_ns };
             }
-            Watched::Changed { key, version, position, change } => {
-                self.check_event(key, *version, *position, change)?
+            Watched::Changed { key, version, position, change, more } => {
+                self.check_event(key, *version, *position, change)?;
+                more.map_or(Ok(()), |more| self.check_whole(key, change, more))?;
             }
             Watched::Listed { key, .. } if state.view.keys.contains_key(key) || !state.covers(key) => {
                 return Err(format!("{key} was listed although it was known already or is out of range"));
@@ -322,6 +330,7 @@ impl<'a> Replay<'_, 'a> {
                 state.check_retention_passed(record.at_ns)?;
                 state.cursor.remove(shard);
                 state.start.remove(shard);
+                state.open.remove(shard);
                 state.events_from_ns = u64::MAX;
             }
             Watched::Compacted => state.check_retention_passed(record.at_ns)?,
@@ -330,6 +339,9 @@ impl<'a> Replay<'_, 'a> {
             }
             Watched::Synced { called_ns } => self.check_synced(*called_ns)?,
             Watched::FinalState { versions } => {
+                if let Some(shard) = state.open.keys().next() {
+                    return Err(format!("in the end, shard {shard} has not sent the rest of a transaction"));
+                }
                 state.view.difference(versions).map_or(Ok(()), |text| Err(format!("in the end, {text}")))?;
             }
         }
@@ -389,6 +401,26 @@ impl<'a> Replay<'_, 'a> {
                 index.describe([writer])
             )),
         }
+    }
+
+    fn check_whole(&mut self, key: &ByteString, change: &Change, more: bool) -> Result<(), String> {
+        let state = &mut self.state;
+        let shard = shard_of(key, state.view.shards);
+        let writer = match change {
+            Change::Put(value) => last_writer(self.index, key, value).ok(),
+            Change::Delete | Change::Expired => None,
+        };
+        if let Some(writer) = writer.filter(|writer| state.ended.contains(&(shard, *writer))) {
+            let txn = self.index.describe([writer]);
+            return Err(format!(
+                "the put of {key} came after the end of its transaction in shard {shard}:{txn}"
+            ));
+        }
+        state.open.entry(shard).or_default().extend(writer);
+        if !more {
+            state.ended.extend(state.open.remove(&shard).into_iter().flatten().map(|writer| (shard, writer)));
+        }
+        Ok(())
     }
 
     fn check_cursor(&mut self, shard: u32, position: u64) -> Result<(), String> {

@@ -229,7 +229,7 @@ fn event(text: &str) -> Watched {
         _ => Change::Expired,
     };
     let version = version.expect("a version");
-    Watched::Changed { key, version, position: version, change }
+    Watched::Changed { key, version, position: version, change, more: None }
 }
 
 fn cursor(position: u64) -> Watched {
@@ -269,8 +269,25 @@ fn gaps_and_duplicates_in_a_watch_are_detected() {
     assert_found(&history(&[&x1, &end]), &["is at version 2, but the watcher has it at version 1"]);
     assert_found(&history(&[&put, &end]), &["is absent, but the watcher has it at version 5"]);
     assert_found(&history(&[&Watched::Compacted]), &["its events were trimmed"]);
-    let foreign = Watched::Changed { key: value("other"), version: 1, position: 1, change: Change::Delete };
+    let foreign =
+        Watched::Changed { key: value("other"), version: 1, position: 1, change: Change::Delete, more: None };
     assert_found(&history(&[&foreign]), &["is out of range"]);
+}
+
+#[test]
+fn transaction_that_ends_early_or_never_is_detected() {
+    let history = |marks: [bool; 2]| {
+        let mut items = vec![event("x:1;#1"), event("y:2;#2"), final_state(&[("x", 1), ("y", 2)])];
+        for (item, mark) in items.iter_mut().zip(marks) {
+            if let Watched::Changed { more, .. } = item {
+                *more = Some(mark);
+            }
+        }
+        watched(&[ok(1, 2, "x+1; y+2;")], WatchStart::Events, &items)
+    };
+    assert_eq!(violations(&history([true, false]), &[]), "");
+    assert_found(&history([false, false]), &["came after the end of its transaction"]);
+    assert_found(&history([true, true]), &["has not sent the rest of a transaction"]);
 }
 
 #[test]
@@ -289,8 +306,13 @@ fn one_event_may_deliver_several_appends_only_with_redis_clients() {
 #[test]
 fn event_of_a_reserved_version_is_due_at_its_position() {
     let txns = [ok(1, 4, "x+1;#1"), ok(2, 3, "y+2;#2")];
-    let late =
-        || Watched::Changed { key: key("x"), version: 1, position: 3, change: Change::Put(value("1;")) };
+    let late = || Watched::Changed {
+        key: key("x"),
+        version: 1,
+        position: 3,
+        change: Change::Put(value("1;")),
+        more: None,
+    };
     let history = |passed| {
         watched(&txns, WatchStart::Events, &[cursor(0), event("y:2;#2"), cursor(passed), late(), cursor(3)])
     };

@@ -15,6 +15,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::scripted::{self, leader, messages, separate};
 
+mod transactions;
+
 const NODES: [u64; 3] = [2, 3, 4];
 const TIMEOUT: Duration = Duration::from_secs(60);
 

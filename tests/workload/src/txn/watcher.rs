@@ -216,6 +216,7 @@ impl Watcher {
                     version: event.version,
                     position: event.position,
                     change,
+                    more: self.options.marks_transactions.then_some(event.more),
                 });
             }
             WatchItem::Listed(row) => {

@@ -84,12 +84,14 @@ async fn event_stream_resumes_after_any_event_by_last_event_id() {
     client.delete("{w}text").await.unwrap();
     let event = first.expect("put").await;
     assert_eq!([&event["key"], &event["value"]], ["{w}text", forged]);
+    assert_eq!(event["more"], true);
 
     // This resumes between the two events of the transaction. The header overrides the query.
     let reconnect = curl.header("Last-Event-ID", &first.last_id.unwrap());
     let mut second = EventStream::open(&reconnect, &format!("prefix=%7Bw%7D&cursor={start}")).await;
     let event = second.expect("put").await;
     assert_eq!([&event["key_base64"], &event["value_base64"]], ["e3d9/w==", "AA=="]);
+    assert_eq!(event.get("more"), None);
     let event = second.expect("delete").await;
     assert!(event["key"] == "{w}text" && event.get("value").is_none(), "{event}");
 
