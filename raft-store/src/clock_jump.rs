@@ -1,9 +1,10 @@
-//! Notices when this node's wall clock jumps against its monotonic clock.
+//! Notices when this node's wall clock jumps against the time that has passed on its host.
 //!
 //! The comparison with a quorum (`transport::clock_skew`) cannot help if all clocks jump together, as they do
 //! when they share a bad time server. A node therefore trusts a forward jump only after it has lasted for
 //! [`PROBATION`], and a jump that is corrected sooner never reaches replicated time. A jump can also be
-//! right, for example after the host was suspended, so it cannot be distrusted forever.
+//! right, for example after a virtual machine was paused, so it cannot be distrusted forever. The sleep of a
+//! host is no jump, because the kernel measures it.
 //!
 //! A clock that has jumped backwards stays trusted, because an old timestamp does not change replicated time.
 //! A node that starts while its clock is ahead has nothing to compare its clock with.
@@ -11,6 +12,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use flotilla_env::Clock;
 use flotilla_types::clock::CLOCK_JUMP_MS_MIN;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -21,7 +23,7 @@ const PROBATION: Duration = Duration::from_secs(60);
 /// A reading that is at most this much later than the last trusted one is trusted without taking the lock.
 const FAST_PATH_MS: u64 = 100;
 
-/// Tracks the offset of the wall clock from the monotonic clock.
+/// Tracks the offset of the wall clock from the sum of the monotonic clock and the host's sleep.
 pub(crate) struct JumpDetector {
     origin: Instant,
     offsets: Mutex<Offsets>,
@@ -35,18 +37,21 @@ struct Offsets {
 }
 
 impl JumpDetector {
-    /// Creates a detector that accepts the wall clock's current reading, `now_ms`.
-    pub fn new(now_ms: u64) -> Self {
-        let offsets = Mutex::new(Offsets { accepted_ms: now_ms.into(), on_probation: None });
+    /// Creates a detector that accepts the current reading of `clock`.
+    pub fn new(clock: &dyn Clock) -> Self {
+        let now_ms = clock.now_ms();
+        let accepted_ms = i128::from(now_ms) - i128::from(clock.suspended_ms());
+        let offsets = Mutex::new(Offsets { accepted_ms, on_probation: None });
         Self { origin: Instant::now(), offsets, last_trusted_ms: AtomicU64::new(now_ms) }
     }
 
-    /// Returns whether `now_ms`, which was just read from the wall clock, may become a timestamp.
-    pub fn is_trusted(&self, now_ms: u64) -> bool {
+    /// Returns whether `now_ms`, which was just read from `clock`, may become a timestamp.
+    pub fn is_trusted(&self, clock: &dyn Clock, now_ms: u64) -> bool {
         if now_ms.wrapping_sub(self.last_trusted_ms.load(Ordering::Relaxed)) <= FAST_PATH_MS {
             return true;
         }
-        let offset_ms = i128::from(now_ms) - self.origin.elapsed().as_millis().cast_signed();
+        let passed_ms = self.origin.elapsed().as_millis().cast_signed() + i128::from(clock.suspended_ms());
+        let offset_ms = i128::from(now_ms) - passed_ms;
         let is_trusted = self.offsets.lock().observe(offset_ms);
         if is_trusted {
             self.last_trusted_ms.store(now_ms, Ordering::Relaxed);

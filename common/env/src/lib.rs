@@ -49,6 +49,12 @@ use crate::tls::Tls;
 pub trait Clock: Send + Sync + 'static {
     /// Returns this host's Unix time in milliseconds. It may jump in either direction.
     fn now_ms(&self) -> u64;
+
+    /// Returns for how many milliseconds the host has been suspended since it booted, or 0 if that is
+    /// unknown. The wall clock counts that time, and the monotonic clock does not.
+    fn suspended_ms(&self) -> u64 {
+        0
+    }
 }
 
 /// A source of random numbers.
@@ -201,6 +207,10 @@ impl Clock for SystemClock {
     fn now_ms(&self) -> u64 {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn suspended_ms(&self) -> u64 {
+        flotilla_resources::platform::suspended_ms()
     }
 }
 

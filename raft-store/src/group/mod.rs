@@ -338,6 +338,12 @@ impl<M: StateMachine> Group<M> {
         tokio::time::timeout(timeout, self.inner.peers.clocks.wait_until(try_timestamp)).await.unwrap_or(0)
     }
 
+    /// Returns whether this replica leads and its commands get no timestamp, because its clock has just
+    /// jumped forward or differs from a quorum's.
+    pub fn distrusts_clock(&self) -> bool {
+        self.is_leader() && timestamp(self.raft(), &self.inner.peers, &self.inner.store) == Some(0)
+    }
+
     /// Returns the leader if there is recent evidence that it is alive: this replica if a quorum has recently
     /// acknowledged it, or a leader that recently contacted this replica.
     ///
@@ -577,6 +583,9 @@ fn timestamp(raft: &Raft, peers: &PeerClients, store: &Store) -> Option<u64> {
     let metrics = metrics.borrow_watched();
     let voters = metrics.membership_config.membership().voter_ids();
     let status = peers.clocks.skew_status(voters, peers.local.member, now_ms);
+    if status == SkewStatus::Skewed && peers.clocks.forget_samples_if_slept(store.suspended_ms()) {
+        return None;
+    }
     if peers.clocks.should_warn(status) {
         tracing::warn!(
             event = "clock_skew",

@@ -23,7 +23,12 @@ impl Store {
     /// Like [`Self::clock_ms`], but returns `None` for a minute after the clock is seen to have jumped
     /// forward. Call it every few seconds, so that this minute starts soon after the jump.
     pub fn trusted_clock_ms(&self) -> Option<u64> {
-        Some(self.clock_ms()).filter(|now_ms| self.clock_jumps.is_trusted(*now_ms))
+        Some(self.clock_ms()).filter(|now_ms| self.clock_jumps.is_trusted(&*self.clock, *now_ms))
+    }
+
+    /// See [`Clock::suspended_ms`].
+    pub(crate) fn suspended_ms(&self) -> u64 {
+        self.clock.suspended_ms()
     }
 }
 

@@ -200,7 +200,7 @@ impl Store {
             linger: Arc::new(NodeLinger::new(Instant::now())),
             heartbeat_origin: heartbeat_origin(&*env.clock),
             clock: env.clock.clone(),
-            clock_jumps: JumpDetector::new(env.clock.now_ms()),
+            clock_jumps: JumpDetector::new(&*env.clock),
             open_replicas: Mutex::default(),
             dead_data: Mutex::default(),
             log_size: Arc::default(),

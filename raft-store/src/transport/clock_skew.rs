@@ -15,6 +15,8 @@ use tokio::time::Instant;
 
 /// The maximum difference between two clocks that are considered to agree.
 const SKEW_MS_MAX: u64 = 10_000;
+/// A smaller change of the host's total sleep is an error of measurement.
+const SLEEP_MS_MIN: u64 = 1000;
 /// Older samples are ignored, because clocks drift.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(60);
 
@@ -38,6 +40,8 @@ pub(crate) struct PeerClocks {
     is_skewed: AtomicBool,
     /// The leader's wall clock at the last `InSync` result.
     in_sync_at_ms: AtomicU64,
+    /// The argument of the last call of `forget_samples_if_slept`.
+    suspended_ms: AtomicU64,
 }
 
 #[derive(Clone, Copy)]
@@ -88,6 +92,16 @@ impl PeerClocks {
             (false, true) => SkewStatus::Skewed,
             (false, false) => SkewStatus::Unknown,
         }
+    }
+
+    /// Discards all samples if this host has slept since the last call, because their age omits that time.
+    /// Returns whether it has. `suspended_ms` is the host's total sleep.
+    pub fn forget_samples_if_slept(&self, suspended_ms: u64) -> bool {
+        let has_slept = suspended_ms > self.suspended_ms.swap(suspended_ms, Ordering::Relaxed) + SLEEP_MS_MIN;
+        if has_slept {
+            self.samples.lock().clear();
+        }
+        has_slept
     }
 
     /// Returns the difference between the clock of `member` and `local_ms`, if they are known to disagree.
@@ -175,6 +189,16 @@ mod tests {
         assert_eq!(skew_status(&clocks, 3, NOW + 30_000 + 3_600_000), SkewStatus::Skewed);
         tokio::time::advance(Duration::from_secs(31)).await;
         assert_eq!(skew_status(&clocks, 3, NOW + 61_000), SkewStatus::Unknown);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn samples_from_before_a_sleep_are_forgotten_once() {
+        let clocks = PeerClocks::default();
+        for expected in [SkewStatus::Unknown, SkewStatus::Skewed] {
+            clocks.record(MemberId(2), NOW, Instant::now());
+            clocks.forget_samples_if_slept(3_600_000);
+            assert_eq!(skew_status(&clocks, 2, NOW + 3_600_000), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]

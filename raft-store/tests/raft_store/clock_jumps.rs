@@ -17,18 +17,29 @@ const START: u64 = 1000 * DAY;
 struct SettableClock {
     started: Instant,
     started_ms: AtomicU64,
+    suspended_ms: AtomicU64,
+}
+
+impl SettableClock {
+    fn new() -> Arc<Self> {
+        Arc::new(Self { started: Instant::now(), started_ms: START.into(), suspended_ms: DAY.into() })
+    }
 }
 
 impl Clock for SettableClock {
     fn now_ms(&self) -> u64 {
         self.started_ms.load(Ordering::Relaxed) + self.started.elapsed().as_secs() * 1000
     }
+
+    fn suspended_ms(&self) -> u64 {
+        self.suspended_ms.load(Ordering::Relaxed)
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn forward_jump_is_trusted_only_after_it_has_lasted_a_minute() {
     let dir = tempfile::tempdir().expect("a directory");
-    let clock = Arc::new(SettableClock { started: Instant::now(), started_ms: START.into() });
+    let clock = SettableClock::new();
     let env = Environment { clock: clock.clone(), ..Environment::real() };
     let store = Store::open(StoreOptions::new(dir.path(), CLUSTER, NodeId(1)), &env).expect("a new store");
     for (started_ms, wait_seconds, is_trusted, step) in [
@@ -45,5 +56,18 @@ async fn forward_jump_is_trusted_only_after_it_has_lasted_a_minute() {
         clock.started_ms.store(started_ms, Ordering::Relaxed);
         advance(Duration::from_secs(wait_seconds)).await;
         assert_eq!(store.trusted_clock_ms(), is_trusted.then(|| clock.now_ms()), "{step}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sleep_of_the_host_is_no_jump_and_hides_none() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let clock = SettableClock::new();
+    let env = Environment { clock: clock.clone(), ..Environment::real() };
+    let store = Store::open(StoreOptions::new(dir.path(), CLUSTER, NodeId(1)), &env).expect("a new store");
+    for (ahead_ms, slept_ms, is_trusted) in [(DAY, DAY, true), (DAY, DAY, true), (2 * DAY, DAY, false)] {
+        clock.started_ms.fetch_add(ahead_ms, Ordering::Relaxed);
+        clock.suspended_ms.fetch_add(slept_ms, Ordering::Relaxed);
+        assert_eq!(store.trusted_clock_ms().is_some(), is_trusted, "{ahead_ms} ms ahead");
     }
 }

@@ -26,6 +26,25 @@ pub fn memory_limit() -> Option<MemoryLimit> {
     cgroup::detect(Path::new("/"))
 }
 
+/// Returns for how many milliseconds the host has been suspended since it booted.
+pub fn suspended_ms() -> u64 {
+    // In this order, a pause between the two readings can only make the result too small.
+    let boot_ms = clock_ms(libc::CLOCK_BOOTTIME);
+    let monotonic_ms = clock_ms(libc::CLOCK_MONOTONIC);
+    boot_ms.zip(monotonic_ms).map_or(0, |(boot_ms, monotonic_ms)| boot_ms.saturating_sub(monotonic_ms))
+}
+
+/// Reads a clock through the C library, as `std::time` does, so that a preloaded library changes all alike.
+#[allow(unsafe_code, reason = "the standard library cannot read CLOCK_BOOTTIME")]
+fn clock_ms(clock: libc::clockid_t) -> Option<u64> {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: The call writes only to `time`, which outlives it.
+    if unsafe { libc::clock_gettime(clock, &raw mut time) } != 0 {
+        return None;
+    }
+    Some(u64::try_from(time.tv_sec).ok()? * 1000 + u64::try_from(time.tv_nsec).ok()? / 1_000_000)
+}
+
 /// Returns the number of cores that this process may use, which is a fraction under a cgroup's quota.
 pub fn cpu_limit() -> Option<f64> {
     // This is the number of CPUs in the affinity mask, or the quota rounded down if that is less.

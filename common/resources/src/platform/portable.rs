@@ -160,3 +160,8 @@ impl ScratchFile {
         self.0.path().to_owned()
     }
 }
+
+/// Would return for how many milliseconds the host has been suspended. Its sleep counts as a clock jump.
+pub fn suspended_ms() -> u64 {
+    0
+}

@@ -145,3 +145,13 @@ mod interop {
         assert_group_is_listed_while_it_runs(portable::process_groups);
     }
 }
+
+#[test]
+fn time_that_passes_while_the_host_is_awake_is_no_sleep() {
+    let read = || [suspended_ms(), portable::suspended_ms()];
+    // A pause within one reading makes it too small.
+    let largest = || (0..3).map(|_| read()).max().unwrap();
+    let before = largest();
+    std::thread::sleep(std::time::Duration::from_millis(20));
+    assert!(largest().iter().zip(before).all(|(after, before)| after.abs_diff(before) < 10));
+}
