@@ -16,7 +16,7 @@ use crate::log::sideload::{Fsync, SideloadDir};
 use crate::metrics::DiskStats;
 use crate::open_files::OpenFiles;
 use crate::rocks_counters::RocksCounters;
-use crate::space::log_buffer_bytes_max;
+use crate::space::{log_buffer_bytes_max, sst_bytes};
 use crate::state::engine::DataEngine;
 use crate::state::rocks::RocksDataEngine;
 use crate::state::shared_resources::SharedResources;
@@ -150,7 +150,11 @@ impl Disk for RocksDisk {
     }
 
     fn open_data(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
-        Ok(Arc::new(RocksDataEngine::open(dir, &self.shared, &self.sideload_dir)?))
+        let total_bytes =
+            self.files().space(dir.parent().unwrap_or(dir)).map_or(0, |space| space.total_bytes);
+        let mut shared = self.shared.clone();
+        shared.sst_bytes = sst_bytes(total_bytes);
+        Ok(Arc::new(RocksDataEngine::open(dir, &shared, &self.sideload_dir)?))
     }
 
     fn open_data_read_only(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {

@@ -21,6 +21,7 @@
 //! This module only measures. The callers decide what to refuse.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +50,8 @@ const LOW_WATERMARK_INODES_MAX: u64 = 4096;
 const CHECKPOINT_INODES: u64 = 16;
 /// The size of the log's memtables on the smallest disks.
 const LOG_BUFFER_BYTES_MIN: usize = 12 << 20;
+/// The bounds of the size of a data database's SSTs. The upper one is RocksDB's default.
+pub(crate) const SST_BYTES_RANGE: RangeInclusive<u64> = 2 << 20..=64 << 20;
 /// How long a refused snapshot is reported. The leader offers it again well within this time.
 const REFUSED_SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(10);
 
@@ -340,6 +343,15 @@ pub(crate) fn log_buffer_bytes_max(files: &dyn FileSystem, dir: &Path) -> usize 
     let total = files.space(dir).map_or(0, |space| space.total_bytes);
     let share = usize::try_from(total / 32).ok().filter(|_| total > 0);
     share.map_or(usize::MAX, |share| share.max(LOG_BUFFER_BYTES_MIN))
+}
+
+/// Returns the size of a data database's SSTs on a file system of `total_bytes`, which is 0 if unknown.
+///
+/// A compaction needs space for about a dozen SSTs, and that must fit below the automatic low watermark.
+/// Otherwise a full disk could not get the space of overwritten values back.
+pub(crate) fn sst_bytes(total_bytes: u64) -> u64 {
+    let (min, max) = SST_BYTES_RANGE.into_inner();
+    if total_bytes == 0 { max } else { (total_bytes / 64).clamp(min, max) }
 }
 
 fn log_pressure(pressure: DiskPressure, report: &SpaceReport) {

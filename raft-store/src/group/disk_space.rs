@@ -31,8 +31,8 @@ use tokio::time::Instant;
 use super::Group;
 use crate::blocking::blocking;
 use crate::error::{StoreError, engine_error_kind};
-use crate::space::{DiskPressure, TRANSIENT_PRESSURE};
-use crate::state::manual_compaction::SLICE_BYTES;
+use crate::space::{DiskPressure, TRANSIENT_PRESSURE, sst_bytes};
+use crate::state::manual_compaction::SLICE_SSTS;
 
 /// A replica is quiet if it appended less than this between two calls of [`Group::reclaim_space`].
 const QUIET_BYTES_MAX: u64 = 1 << 20;
@@ -44,8 +44,8 @@ const DEAD_FRACTION_DIVISOR: u64 = 8;
 /// amount by which the live size has shrunk.
 const URGENT_BYTES_MIN: u64 = 1 << 20;
 const URGENT_FRACTION_DIVISOR: u64 = 100;
-/// The most that the compaction of one slice writes. The first slice also rewrites L0 and the base level.
-const SLICE_OUTPUT_BYTES_MAX: u64 = 3 * SLICE_BYTES;
+/// The most SSTs that the compaction of a slice writes. The first slice also rewrites L0 and the base level.
+const SLICE_OUTPUT_SSTS_MAX: u64 = 3 * SLICE_SSTS;
 /// The lowest assumed ratio of stored to live bytes. With less, a few uncompressed writes would look like
 /// dead data in a database that compresses very well.
 const COMPRESSION_RATIO_MIN: f64 = 0.125;
@@ -180,7 +180,7 @@ impl<M: StateMachine> Group<M> {
         if self.inner.dead_data.lock().growth_bytes(stored) < self.growth_bytes_max() {
             return Growth::Allowed;
         }
-        let needed = slice_needs_bytes(stored - dead).max(self.flush_bytes());
+        let needed = self.slice_needs_bytes(stored - dead).max(self.flush_bytes());
         let fits = self.store().space().report().is_none_or(|it| needed <= it.free_bytes + it.ballast_bytes);
         if fits && self.has_dead_growth(stored, dead) { Growth::AfterCompaction } else { Growth::Refused }
     }
@@ -197,7 +197,7 @@ impl<M: StateMachine> Group<M> {
         let live = self.machine().live_bytes();
         let report = self.store().space().report().unwrap_or_default();
         let available = report.free_bytes + report.ballast_bytes;
-        let excess = match slice_needs_bytes(stored - dead) > available {
+        let excess = match self.slice_needs_bytes(stored - dead) > available {
             true => (stored - dead).saturating_sub(available / 9 * 8),
             false => 0,
         };
@@ -255,6 +255,13 @@ impl<M: StateMachine> Group<M> {
         growth.min(dead) > self.growth_bytes_max() / 2
     }
 
+    /// Returns the free space that the compaction of one slice needs, if the database keeps `kept_bytes`.
+    fn slice_needs_bytes(&self, kept_bytes: u64) -> u64 {
+        let total_bytes = self.store().space().report().map_or(0, |report| report.total_bytes);
+        let output_bytes = kept_bytes.min(SLICE_OUTPUT_SSTS_MAX * sst_bytes(total_bytes));
+        output_bytes + output_bytes / 8
+    }
+
     /// Returns about what a snapshot has to flush. A flush that fails stops the replica.
     fn flush_bytes(&self) -> u64 {
         self.inner.log.appended_bytes().min(self.machine().live_bytes().saturating_add(WORTHWHILE_BYTES_MIN))
@@ -285,7 +292,7 @@ impl<M: StateMachine> Group<M> {
         let mut next = Some(Bytes::new());
         while let Some(start) = next {
             let (stored, dead) = self.stored_and_dead_bytes();
-            let needed_bytes = slice_needs_bytes(stored - dead);
+            let needed_bytes = self.slice_needs_bytes(stored - dead);
             if !self.store().space().can_write_with_ballast(needed_bytes) {
                 // The snapshot may be all that keeps the files of an earlier compaction.
                 if blocking(|| self.pinned_bytes()) > 0 {
@@ -362,12 +369,6 @@ impl<M: StateMachine> Group<M> {
         }
         Err(StoreError::Stopped { replica: self.id(), reason: self.stop_reason() })
     }
-}
-
-/// Returns the free space that the compaction of one slice needs, if the database keeps `kept_bytes`.
-fn slice_needs_bytes(kept_bytes: u64) -> u64 {
-    let output_bytes = kept_bytes.min(SLICE_OUTPUT_BYTES_MAX);
-    output_bytes + output_bytes / 8
 }
 
 #[cfg(test)]

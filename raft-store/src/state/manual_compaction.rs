@@ -30,8 +30,10 @@ use tokio::sync::oneshot;
 use super::shared_resources::SharedResources;
 use crate::rocks::{full_compaction_options, property, rocks_error_context};
 
-/// A slice covers about this much of the last level.
-pub(crate) const SLICE_BYTES: u64 = 256 * 1024 * 1024;
+/// A slice covers about as much of the last level as this many full SSTs.
+pub(crate) const SLICE_SSTS: u64 = 4;
+/// The size of the largest database that seeks may cause to be compacted.
+const SEEK_COMPACTION_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Deleted ranges accumulate until compacting them would reclaim at least this much.
 const RECLAIMABLE_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// The number of ingested SSTs after which a check for small SSTs is due.
@@ -60,7 +62,7 @@ const BYTES_PER_SEEK: u64 = 256;
 const RUN_ENTRIES_MIN: u64 = 4096;
 /// The headroom below which seeks cause no compaction. The Raft snapshot keeps the old SSTs until it is
 /// replaced, and reads must not make a node refuse writes.
-const HEADROOM_BYTES_MIN: u64 = 4 * SLICE_BYTES;
+const HEADROOM_BYTES_MIN: u64 = 4 * SEEK_COMPACTION_BYTES_MAX;
 /// How often a thread that waits for the compaction lock checks whether its database is closing.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -77,6 +79,7 @@ pub(crate) struct ManualCompactor {
     open_databases: Arc<AtomicUsize>,
     /// See [`SharedResources::headroom_bytes`].
     headroom_bytes: Arc<Mutex<u64>>,
+    slice_bytes: u64,
     work: Mutex<PendingWork>,
     /// Notified when there is new work, and when the database is closing.
     changed: Condvar,
@@ -111,6 +114,7 @@ impl ManualCompactor {
             compaction_lock: shared.compaction_lock.clone(),
             open_databases: shared.open_databases.clone(),
             headroom_bytes: shared.headroom_bytes.clone(),
+            slice_bytes: SLICE_SSTS * shared.sst_bytes,
             work: Mutex::default(),
             changed: Condvar::new(),
             closing: AtomicBool::new(false),
@@ -219,7 +223,7 @@ impl ManualCompactor {
         }
     }
 
-    /// Merges all sorted runs, if the seeks justify that and the database is no larger than a slice.
+    /// Merges all sorted runs, if the seeks justify that and the database is small.
     fn compact_for_seeks(&self) {
         let files = self.db.live_files().unwrap_or_default();
         // Each SST in L0 is a sorted run, and so is each other level.
@@ -230,7 +234,7 @@ impl ManualCompactor {
         let bytes = property(&self.db, "rocksdb.live-sst-files-size")
             + property(&self.db, "rocksdb.cur-size-all-mem-tables");
         let has_space = *self.headroom_bytes.lock() >= HEADROOM_BYTES_MIN;
-        if extra_runs > 0 && bytes <= SLICE_BYTES && has_space {
+        if extra_runs > 0 && bytes <= SEEK_COMPACTION_BYTES_MAX && has_space {
             if self.seeks.load(Ordering::Relaxed) as u64 * extra_runs * BYTES_PER_SEEK < bytes {
                 return;
             }
@@ -247,7 +251,7 @@ impl ManualCompactor {
         let errors = || property(&self.db, "rocksdb.background-errors");
         let names_before = names();
         let errors_before = errors();
-        let end = slice_end(files(), start, SLICE_BYTES);
+        let end = slice_end(files(), start, self.slice_bytes);
         self.db.compact_range_opt(Some(start), end.as_ref(), &full_compaction_options());
         // The call reports no errors. After an earlier one, RocksDB may also skip the compaction.
         let was_skipped = errors_before > 0 && !names_before.is_empty() && names() == names_before;

@@ -10,6 +10,7 @@ use super::tuning;
 use super::write_buffers::WriteBuffers;
 use crate::open_files::OpenFiles;
 use crate::rocks_counters::RocksCounters;
+use crate::space::SST_BYTES_RANGE;
 
 /// The resources shared by all data databases of a node. Clones refer to the same resources.
 #[derive(Clone)]
@@ -26,6 +27,8 @@ pub(crate) struct SharedResources {
     pub compaction_lock: Arc<Mutex<()>>,
     /// The free disk space above the high watermark, or 0 if it has not been measured.
     pub headroom_bytes: Arc<Mutex<u64>>,
+    /// The size of the SSTs that compactions write. See [`crate::space::sst_bytes`].
+    pub sst_bytes: u64,
 }
 
 /// The bounds of one database's write cache limit.
@@ -41,6 +44,7 @@ impl SharedResources {
             open_databases: Arc::default(),
             compaction_lock: Arc::default(),
             headroom_bytes: Arc::default(),
+            sst_bytes: *SST_BYTES_RANGE.end(),
         }
     }
 
@@ -65,6 +69,9 @@ impl SharedResources {
         let databases = self.open_databases.load(Ordering::Relaxed) + 1;
         let mut options =
             tuning::options(&self.block_cache, self.write_buffers.memtables(), memtable_bytes, databases);
+        if self.sst_bytes < *SST_BYTES_RANGE.end() {
+            tuning::shrink_compactions(&mut options, memtable_bytes, self.sst_bytes);
+        }
         crate::rocks::limit_background_jobs(&mut options, self.write_buffers.memtable_bytes_max());
         options
     }

@@ -8,6 +8,7 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, Options, WriteBufferManager,
 };
 
+use super::manual_compaction::SLICE_SSTS;
 use crate::rocks::{common_options, property};
 
 /// The size of a memtable, if the node's budget allows it.
@@ -82,8 +83,7 @@ pub(crate) fn options(
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
     options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
     // Each compaction of L0 rewrites the base level, which therefore must not be much larger than L0.
-    options
-        .set_max_bytes_for_level_base(memtable_bytes as u64 * l0_compaction_trigger(memtable_bytes) as u64);
+    options.set_max_bytes_for_level_base(base_level_bytes(memtable_bytes));
     options.set_level_zero_file_num_compaction_trigger(l0_compaction_trigger(memtable_bytes));
     options.set_level_zero_slowdown_writes_trigger(L0_SLOWDOWN_TRIGGER);
     options.set_level_zero_stop_writes_trigger(L0_STOP_TRIGGER);
@@ -100,6 +100,19 @@ pub(crate) fn options(
     options.set_bottommost_compression_options(window_bits, level, strategy, dictionary_bytes, true);
     options.set_keep_log_file_num(2);
     options
+}
+
+/// Limits each compaction to about one slice, for a small disk. With the usual sizes, all data there would be
+/// in the base level, and every compaction would need the space for a second copy of it.
+pub(crate) fn shrink_compactions(options: &mut Options, memtable_bytes: usize, sst_bytes: u64) {
+    let slice_bytes = SLICE_SSTS * sst_bytes;
+    options.set_target_file_size_base(sst_bytes);
+    options.set_max_bytes_for_level_base(base_level_bytes(memtable_bytes).min(slice_bytes));
+    options.set_max_compaction_bytes(slice_bytes);
+}
+
+fn base_level_bytes(memtable_bytes: usize) -> u64 {
+    memtable_bytes as u64 * l0_compaction_trigger(memtable_bytes) as u64
 }
 
 /// Returns the number of L0 files that starts a compaction. It is lower if the node cannot afford a memtable
