@@ -74,6 +74,7 @@ impl Error {
             Reason::NotAnInteger
             | Reason::WrongType
             | Reason::IdempotencyKeyReused
+            | Reason::ReplyDiscarded
             | Reason::LockNotHeld
             | Reason::Fenced => tonic::Code::FailedPrecondition,
             Reason::Unauthenticated => tonic::Code::Unauthenticated,
@@ -118,6 +119,7 @@ impl From<ClientError> for Error {
                 Code::NotAnInteger | Code::Overflow => Reason::NotAnInteger,
                 Code::WrongType => Reason::WrongType,
                 Code::IdempotencyKeyReused => Reason::IdempotencyKeyReused,
+                Code::ReplyDiscarded => Reason::ReplyDiscarded,
                 Code::IdempotencyKeysFull => Reason::Overloaded,
                 Code::ReadOnly => Reason::ReadOnly,
                 Code::Fenced => Reason::Fenced,

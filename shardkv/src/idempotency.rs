@@ -8,7 +8,7 @@
 //!
 //! - A record is never removed before it expires. A shard whose records fill
 //!   [`KvLimits::idempotency_bytes_max`] refuses new keys instead, and so it does for a user whose records
-//!   fill that user's [share](shares).
+//!   fill that user's [share](shares). Before that, it [discards large replies](crate::large_replies).
 //! - Records have their own limit and their own index. They do not count as sessions and never raise the
 //!   session floor, so neither kind of row can displace the other.
 //! - A write without a record is refused if its id is older than
@@ -119,6 +119,9 @@ fn answer(record: SessionRow, state: &ShardState, fingerprint: u32) -> Option<Re
         if record.fingerprint == fingerprint {
             return record.into_reply();
         }
+        if let Some(refusal) = crate::large_replies::refuse_if_discarded(&record, fingerprint) {
+            return refusal;
+        }
         let message = "the idempotency key was already used for a different write to this key, and nothing \
                        was written; give each new write its own idempotency key";
         Reply::refused(Code::IdempotencyKeyReused, message)
@@ -167,6 +170,9 @@ impl ShardWriteBatch<'_, '_> {
             return Some(Reply::refused(Code::SessionExpired, message));
         }
         let (limit, bytes) = self.reached_limit(write.account)?;
+        if let Some(refusal) = self.wait_for_discards(write.account) {
+            return Some(refusal);
+        }
         // The client retries `Overloaded` by itself. It must not do so for minutes, because a write that is
         // being retried holds one of the client's lanes, which writes without a key need too.
         let retry_after_ms = self.state.next_idempotency_expiry_ms.saturating_sub(self.state.time_ms);
@@ -197,13 +203,21 @@ impl ShardWriteBatch<'_, '_> {
         reply: &Reply,
     ) -> Result<(), EngineError> {
         let expires_at_ms = self.state.time_ms.saturating_add(self.limits.idempotency_retention_ms);
-        let mut record =
-            SessionRow { account, ..SessionRow::from_reply(0, expires_at_ms, fingerprint, reply) };
+        let record = SessionRow { account, ..SessionRow::from_reply(0, expires_at_ms, fingerprint, reply) };
+        self.rows.charge(record.extra_bytes());
+        self.put_idempotency_record(id, record)
+    }
+
+    /// Stores a record, and passes it on to the shard's move and continuous backup.
+    pub(crate) fn put_idempotency_record(
+        &mut self,
+        id: IdempotencyId,
+        mut record: SessionRow,
+    ) -> Result<(), EngineError> {
         let extra_bytes = record.extra_bytes();
-        self.rows.charge(extra_bytes);
         self.set_idempotency_record(id, Some(&record))?;
         if self.is_archived() {
-            record.issued_at_ms = expires_at_ms.saturating_sub(self.state.clock.offset_ms);
+            record.issued_at_ms = record.issued_at_ms.saturating_sub(self.state.clock.offset_ms);
             self.archive_row(RowKind::Session, Bytes::copy_from_slice(&id), Some(record.encode().into()));
         }
         self.log_change(
@@ -213,7 +227,7 @@ impl ShardWriteBatch<'_, '_> {
         )
     }
 
-    /// Stores a record, or deletes it if `new` is `None`. Updates the size and the expiry index.
+    /// Stores a record, or deletes it if `new` is `None`. Updates the size and the indexes.
     pub(crate) fn set_idempotency_record(
         &mut self,
         id: IdempotencyId,
@@ -228,6 +242,9 @@ impl ShardWriteBatch<'_, '_> {
             self.rows.delete(RowKey::IdempotencyExpiry { prefix, at_ms, id }.encode());
             crate::write_batch::subtract(&mut self.state.idempotency_bytes, bytes);
             shares::release(&mut self.state.idempotency_ledger, old.account, bytes);
+            if self.is_discardable(&old, stored.len()) {
+                self.rows.delete(RowKey::LargeReply { prefix, account: old.account, at_ms, id }.encode());
+            }
         }
         let Some(new) = new else {
             self.rows.delete(key);
@@ -235,6 +252,12 @@ impl ShardWriteBatch<'_, '_> {
         };
         let at_ms = new.issued_at_ms;
         let stored = new.encode();
+        if self.is_discardable(new, stored.len()) {
+            self.rows
+                .put(RowKey::LargeReply { prefix, account: new.account, at_ms, id }.encode(), Bytes::new());
+            let bound_ms = self.state.large_replies.entry(new.account).or_insert(at_ms);
+            *bound_ms = at_ms.min(*bound_ms);
+        }
         let state = &mut self.state;
         if state.idempotency_bytes == 0 || at_ms < state.next_idempotency_expiry_ms {
             state.next_idempotency_expiry_ms = at_ms;

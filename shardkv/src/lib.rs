@@ -195,6 +195,7 @@ mod idempotency;
 mod install;
 mod invariants;
 mod key_sets;
+mod large_replies;
 mod moves;
 mod options;
 mod read;

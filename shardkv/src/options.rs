@@ -46,6 +46,12 @@ pub struct KvLimits {
     /// The age of a write id, in milliseconds, from which a write with an unknown idempotency key is refused.
     /// Default: two minutes.
     pub idempotency_attempt_age_max_ms: u64,
+    /// The size of an encoded idempotency record from which a shard that is short of space may discard the
+    /// results of its transaction. Default: 256 bytes.
+    pub discardable_reply_bytes_min: usize,
+    /// How long a shard keeps such results in any case, in milliseconds. Default: 10 seconds, which is the
+    /// default timeout of a call with all its retries.
+    pub discardable_reply_age_ms: u64,
     /// The maximum number of intents per shard. Default: 256.
     pub intents_max: u64,
     /// The maximum number of locks that the intents of a shard hold, and the number of intents in its
@@ -83,6 +89,8 @@ impl Default for KvLimits {
             idempotency_bytes_max: 256 * 1024 * 1024,
             idempotency_retention_ms: 15 * 60 * 1000,
             idempotency_attempt_age_max_ms: 2 * 60 * 1000,
+            discardable_reply_bytes_min: 256,
+            discardable_reply_age_ms: 10_000,
             intents_max: 256,
             locks_max: 64 * 1024,
             intent_bytes_max: 12 * 1024 * 1024,

@@ -21,6 +21,7 @@
 //!   10 acquired(8) shard(4) 07 number(8)                     Intent
 //!   10 acquired(8) shard(4) 08 epoch(8) nonce(8)             Decision
 //!   10 acquired(8) shard(4) 09 version(8)                    Event
+//!   10 acquired(8) shard(4) 0a account(8) at(8) id(18)       LargeReply
 //!   \_____________________/ \/
 //!         ShardPrefix       KeySpace
 //! ```
@@ -135,6 +136,18 @@ pub enum RowKey {
         /// The record's identity.
         id: IdempotencyId,
     },
+    /// An index of the idempotency records whose reply may be discarded, by account and expiry time. It omits
+    /// those stored before cluster version 3. Value: empty.
+    LargeReply {
+        /// The shard's prefix.
+        prefix: ShardPrefix,
+        /// The account whose share the record takes.
+        account: u64,
+        /// The replicated time at which the record expires.
+        at_ms: u64,
+        /// The record's identity.
+        id: IdempotencyId,
+    },
     /// An index of sessions by age, used for eviction. It has exactly one entry per session row. Value:
     /// empty.
     SessionAge {
@@ -234,6 +247,8 @@ pub enum KeySpace {
     Decision = 8,
     /// [`RowKey::Event`].
     Event = 9,
+    /// [`RowKey::LargeReply`].
+    LargeReply = 10,
 }
 
 /// The length of a shard prefix plus the key-space byte.
@@ -326,6 +341,9 @@ impl RowKey {
             Self::IdempotencyExpiry { prefix, at_ms, id } => {
                 prefix.key(KeySpace::IdempotencyExpiry, &[&at_ms.to_be_bytes(), id])
             }
+            Self::LargeReply { prefix, account, at_ms, id } => {
+                prefix.key(KeySpace::LargeReply, &[&account.to_be_bytes(), &at_ms.to_be_bytes(), id])
+            }
             Self::Change { prefix, number } => prefix.key(KeySpace::Change, &[&number.to_be_bytes()]),
             Self::ChangeIndex { prefix, kind, key } => {
                 prefix.key(KeySpace::ChangeIndex, &[&[*kind as u8], key])
@@ -387,6 +405,7 @@ impl RowKey {
             7 => Self::Intent { prefix, number: input.u64()? },
             8 => Self::Decision { prefix, epoch: input.u64()?, nonce: input.u64()? },
             9 => Self::Event { prefix, version: input.u64()? },
+            10 => Self::LargeReply { prefix, account: input.u64()?, at_ms: input.u64()?, id: input.array()? },
             _ => return None,
         })
     }

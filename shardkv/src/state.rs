@@ -1,7 +1,9 @@
 //! The state of the group and of each shard. The same types are stored in the engine and cached in memory.
 
+use std::collections::BTreeMap;
+
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::shares::Ledger;
+use flotilla_types::shares::{Account, Ledger};
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
 use crate::api::feed::FeedState;
@@ -170,6 +172,10 @@ pub struct ShardState {
     /// The part of `idempotency_bytes` that each user holds.
     #[prost(btree_map = "fixed64, uint64", tag = "51")]
     pub idempotency_ledger: Ledger,
+    /// For each account that may have unexpired records with a large reply, a lower bound on their expiry
+    /// times. Empty before cluster version 3.
+    #[prost(btree_map = "fixed64, uint64", tag = "70")]
+    pub large_replies: BTreeMap<Account, u64>,
     /// How `time_ms` and `floor_ms` relate to Unix time.
     #[prost(message, required, tag = "25")]
     pub clock: ShardClock,
@@ -394,6 +400,7 @@ impl ShardState {
         self.idempotency_bytes = 0;
         self.session_ledger.clear();
         self.idempotency_ledger.clear();
+        self.large_replies.clear();
         self.tracked_prefixes.clear();
         self.next_idempotency_expiry_ms = 0;
     }

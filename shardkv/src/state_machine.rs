@@ -108,7 +108,9 @@ impl ShardKv {
     ) -> ShardWriteBatch<'w, 't> {
         let state = self.state(shard).clone();
         let limits = self.options.limits;
-        ShardWriteBatch { rows, shard, state, has_timestamp: false, limits, unrecorded_rows: Vec::new() }
+        let cluster_version = self.cluster_version();
+        let unrecorded_rows = Vec::new();
+        ShardWriteBatch { rows, shard, state, has_timestamp: false, limits, cluster_version, unrecorded_rows }
     }
 
     /// Replaces a shard's state, in memory and in its row.

@@ -42,6 +42,17 @@ impl ShardKv {
         usages.filter_map(|(resource, usage)| Some((resource, usage?))).collect()
     }
 
+    /// Returns the shards that refuse every new idempotency key at Unix time `now_ms`.
+    pub fn shards_full_of_idempotency_keys(&self, now_ms: u64) -> Vec<ShardId> {
+        let is_full = |state: &ShardState| {
+            state.is_serving()
+                && state.idempotency_bytes >= self.options.limits.idempotency_bytes_max
+                && state.large_replies.is_empty()
+                && state.next_idempotency_expiry_ms > state.to_replicated_ms(now_ms)
+        };
+        self.shards.iter().filter(|(_, state)| is_full(state)).map(|(shard, _)| shard).collect()
+    }
+
     fn shard_status(&self, shard: ShardId, state: &ShardState) -> ShardStatus {
         // The time of a shard that is still being copied is left over from an earlier stay.
         let has_time = state.time_ms != 0 && !matches!(state.phase, Some(Phase::Pulling(_)));

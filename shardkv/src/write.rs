@@ -62,6 +62,7 @@ impl ShardKv {
             return self.write_while_frozen(rows, write);
         }
         self.release_holds_for_write(write);
+        self.discard_large_replies(rows, write)?;
         let mut others = StagedShards::new();
         let mut batch = self.shard_batch(rows, shard);
         let (reply, is_executed) = batch.write(write, self, &mut others)?;
@@ -150,6 +151,9 @@ impl ShardWriteBatch<'_, '_> {
         };
         let Some(staged) = staged else { return Ok((reply, false)) };
         if let Some(refusal) = self.admit_reply(write.account, before.as_ref(), &reply)? {
+            return Ok((refusal, false));
+        }
+        if let Some(refusal) = new_record.and_then(|_| self.admit_large_reply(write.account, &reply)) {
             return Ok((refusal, false));
         }
         if mutants::is_injected(Mutant::WrongGroupAfterApplying) && self.state.move_config().is_some() {

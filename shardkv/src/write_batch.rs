@@ -19,6 +19,7 @@ pub(crate) struct ShardWriteBatch<'w, 't> {
     /// Whether the command carries a timestamp. A leader that does not trust its clock sends none.
     pub(crate) has_timestamp: bool,
     pub(crate) limits: KvLimits,
+    pub(crate) cluster_version: u32,
     /// The encoded rows that wait for the command's events. Empty unless the shard is archived.
     pub(crate) unrecorded_rows: Vec<Bytes>,
 }

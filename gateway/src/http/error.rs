@@ -65,7 +65,7 @@ impl From<Error> for ApiError {
             Reason::NotAnInteger | Reason::WrongType | Reason::LockHeld | Reason::LockNotHeld => {
                 StatusCode::CONFLICT
             }
-            Reason::Compacted => StatusCode::GONE,
+            Reason::Compacted | Reason::ReplyDiscarded => StatusCode::GONE,
             Reason::Fenced => StatusCode::MISDIRECTED_REQUEST,
             Reason::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Reason::IdempotencyKeyReused => StatusCode::UNPROCESSABLE_ENTITY,

@@ -26,7 +26,11 @@ pub struct Shard {
 
 impl Shard {
     pub fn new(limits: KvLimits) -> Self {
-        let mut cluster = TestCluster::new(1);
+        Self::at_version(limits, 1)
+    }
+
+    pub fn at_version(limits: KvLimits, cluster_version: u32) -> Self {
+        let mut cluster = TestCluster { cluster_version, ..TestCluster::new(1) };
         cluster.now_ms = START;
         cluster.chunk_bytes = 100;
         cluster.publish_config(vec![1]);
@@ -119,7 +123,8 @@ impl Shard {
 
     /// Replaces the cluster by a new one into which its dump was restored.
     pub fn dump_and_restore(&mut self) {
-        let mut new = Self::new(self.cluster.groups[0].leader.options.limits).cluster;
+        let limits = self.cluster.groups[0].leader.options.limits;
+        let mut new = Self::at_version(limits, self.cluster.cluster_version).cluster;
         new.now_ms = self.cluster.now_ms;
         new.next_client = self.cluster.next_client;
         restore(&self.cluster, &mut new);

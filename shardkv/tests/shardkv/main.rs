@@ -13,6 +13,7 @@ mod feed;
 mod idempotency;
 mod increment_and_expire;
 mod keep_alive;
+mod large_replies;
 mod read_amplification;
 mod recovery;
 mod restore;

@@ -45,6 +45,8 @@ fn key() -> impl Strategy<Value = RowKey> {
         (prefix(), any::<[u8; 18]>()).prop_map(|(prefix, id)| RowKey::Idempotency { prefix, id }),
         (prefix(), any::<u64>(), any::<[u8; 18]>())
             .prop_map(|(prefix, at_ms, id)| RowKey::IdempotencyExpiry { prefix, at_ms, id }),
+        (prefix(), any::<(u64, u64, [u8; 18])>())
+            .prop_map(|(prefix, (account, at_ms, id))| RowKey::LargeReply { prefix, account, at_ms, id }),
         (prefix(), any::<u64>()).prop_map(|(prefix, number)| RowKey::Change { prefix, number }),
         (prefix(), any::<u64>()).prop_map(|(prefix, number)| RowKey::Intent { prefix, number }),
         (prefix(), any::<(u64, u64)>()).prop_map(|(prefix, (epoch, nonce))| RowKey::Decision {

@@ -43,6 +43,7 @@ struct RowCounts {
     idempotency_ledger: Ledger,
     records: BTreeMap<IdempotencyId, u64>,
     record_index: BTreeMap<IdempotencyId, u64>,
+    large_replies: Vec<(u64, u64, IdempotencyId)>,
     changes: BTreeMap<(RowKind, Bytes), u64>,
     change_index: BTreeMap<(RowKind, Bytes), u64>,
     intents: Vec<Intent>,
@@ -108,6 +109,7 @@ impl RowCounts {
             RowKey::IdempotencyExpiry { at_ms, id, .. } => {
                 assert!(self.record_index.insert(id, at_ms).is_none(), "a record has two index entries");
             }
+            RowKey::LargeReply { account, at_ms, id, .. } => self.large_replies.push((account, at_ms, id)),
             RowKey::Change { number, .. } => {
                 let change = ChangeRow::decode(value).expect("a change row");
                 let old = self.changes.insert((change.kind, change.key), number);
@@ -161,6 +163,11 @@ fn check_shard(replica: &Replica, shard: ShardId, state: &ShardState) {
     assert_eq!(counts.records, counts.record_index, "the index does not match the idempotency records");
     let is_bound = |at_ms: &u64| state.next_idempotency_expiry_ms <= *at_ms;
     assert!(counts.records.values().all(is_bound), "next_idempotency_expiry_ms is too late");
+    for (account, at_ms, id) in &counts.large_replies {
+        assert_eq!(counts.records.get(id), Some(at_ms), "a large reply has no idempotency record");
+        let is_bound = state.large_replies.get(account).is_some_and(|bound_ms| bound_ms <= at_ms);
+        assert!(is_bound || *at_ms <= state.time_ms, "a large reply would never be discarded");
+    }
     let oldest = counts.session_index.values().min();
     assert!(oldest.is_none_or(|oldest| state.oldest_bucket <= *oldest), "oldest_bucket is too high");
     let events = match (&state.phase, &state.feed) {

@@ -276,6 +276,8 @@ pub struct TestCluster {
     pub next_idempotency_key: Option<IdempotencyKey>,
     /// The account of all writes and prepares.
     pub account: u64,
+    /// The cluster version of the configs that are published next.
+    pub cluster_version: u32,
 }
 
 impl TestCluster {
@@ -292,13 +294,14 @@ impl TestCluster {
             next_client: 1000,
             next_idempotency_key: None,
             account: 0,
+            cluster_version: 1,
         }
     }
 
     /// Publishes the next config at the controller, and returns its number.
     pub fn publish_config(&mut self, owners: Vec<u64>) -> ConfigNum {
         let num = self.configs.len() as u64;
-        self.configs.push(ShardConfig { num, shards: owners, cluster_version: 1 });
+        self.configs.push(ShardConfig { num, shards: owners, cluster_version: self.cluster_version });
         ConfigNum(num)
     }
 
