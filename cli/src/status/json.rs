@@ -23,6 +23,7 @@ pub fn render(view: &ClusterView, health: &Health) -> Value {
         "cluster_version": view.config.as_ref().map(|config| config.cluster_version),
         "healthy": health.is_healthy(),
         "problems": health.problems,
+        "failures_survived": health.failures_survived(),
         "clock_jumps": health.clock_jumps,
         "recoveries": view.registry.recoveries.iter().map(crate::recover::show::recovery_json).collect::<Vec<_>>(),
         "blockers": view.scheduler.as_ref().map(|scheduler| &scheduler.blockers),

@@ -31,6 +31,7 @@ pub fn render(view: &ClusterView, health: &Health) -> String {
     text.extend(view.scheduler.as_ref().and_then(show::auto_join).map(|line| format!("{line}\n")));
     text.extend(view.scheduler.as_ref().and_then(show::balancing).map(|line| format!("{line}\n")));
     text += &format!("\n{}", shard_line(view, health));
+    text.extend(fault_tolerance_line(view, health));
     text.extend(view.scheduler.as_ref().and_then(shard_balancing_line));
     text.extend(transaction_line(&health.groups));
     text.extend(view.backups.iter().map(backups::text));
@@ -51,7 +52,11 @@ pub fn render(view: &ClusterView, health: &Health) -> String {
 }
 
 fn problem_lines(problem: &Problem, now_ms: u64) -> String {
-    let label = if problem.kind.is_advisory() { "warning" } else { "not healthy" };
+    let label = match problem.kind.is_advisory() {
+        true => "warning",
+        false if problem.in_progress => "not healthy yet",
+        false => "not healthy",
+    };
     let since = problem.since_ms.map(|since_ms| {
         let age = format::millis(now_ms.saturating_sub(since_ms));
         format!("  since: {} ({age} ago)\n", format_time(since_ms))
@@ -142,6 +147,8 @@ fn replica_change_lines(view: &ClusterView) -> String {
 }
 
 fn group_table(groups: &[GroupHealth]) -> String {
+    // Without a config, no shard has a known owner.
+    let knows_owners = groups.iter().any(|group| group.owned_shards > 0);
     let headings = ["group", "state", "leader", ">term", ">config", ">settled", ">shards", "replicas"];
     let mut rows = table(headings);
     for group in groups {
@@ -149,9 +156,11 @@ fn group_table(groups: &[GroupHealth]) -> String {
         let leader = match group.leader {
             Some(node) => format!("node {node}"),
             None if group.has_quorum => "unreachable".to_owned(),
+            None if group.electing => "electing".to_owned(),
             None => "no quorum".to_owned(),
         };
-        let is_down = !group.has_quorum && group.state == format::group_state(GroupState::Live);
+        let is_down =
+            !group.has_quorum && !group.electing && group.state == format::group_state(GroupState::Live);
         let state = if is_down { "unavailable" } else { group.state };
         let frozen = if group.frozen { ", frozen" } else { "" };
         let hibernating = if group.hibernating { ", hibernating" } else { "" };
@@ -162,7 +171,7 @@ fn group_table(groups: &[GroupHealth]) -> String {
             number(Some(group.term).filter(|term| *term > 0)),
             number(group.config),
             number(group.settled),
-            number((group.gid != 0).then_some(group.shards as u64)),
+            number((group.gid != 0 && knows_owners).then_some(group.owned_shards as u64)),
             replica_summary(group),
         ]);
     }
@@ -194,6 +203,22 @@ fn shard_line(view: &ClusterView, health: &Health) -> String {
         text += &format!(", in handoff: {}", format_ranges(&sealed));
     }
     text + &format!("; config {}\n", config.num)
+}
+
+/// Says how many nodes may fail, and how to raise that if the cluster has the nodes for it.
+fn fault_tolerance_line(view: &ClusterView, health: &Health) -> Option<String> {
+    let failures = health.failures_survived()?;
+    let survived = match failures {
+        0 => "no further failure".to_owned(),
+        1 => "the failure of any 1 node".to_owned(),
+        count => format!("the failure of any {count} nodes"),
+    };
+    let nodes = view.registry.nodes.iter().filter(|record| !record.drained).count();
+    let advice = match failures == 1 && nodes >= 5 && view.registry.replicas_setting() < 5 {
+        true => format!("; to survive 2 of the {nodes}, run `flotilla ctl settings replicas=5`"),
+        false => String::new(),
+    };
+    Some(format!("fault tolerance: survives {survived}{advice}\n"))
 }
 
 /// Says why the scheduler moves shards, or which moves it suggests to the operator.

@@ -33,6 +33,7 @@ use crate::replica::group_client::GroupClient;
 use crate::replica::manager::{ControllerTask, ReplicaManager};
 use crate::replica::{Replicas, recheck, watcher};
 use crate::shard_move::{MoveLimits, ShardMoves};
+use crate::status::refusals::RefusedWrites;
 
 /// The components of one node. Each service and task holds it in an `Arc`.
 ///
@@ -86,6 +87,8 @@ pub struct NodeContext {
     pub lock_waiters: LockWaiters,
     /// The requests that this node's replicas have answered.
     pub request_metrics: Arc<RequestMetrics>,
+    /// The writes that they have recently refused at a limit.
+    pub(crate) refused_writes: RefusedWrites,
     /// What the program that runs the node has found out about its setup.
     pub setup: watch::Sender<Option<NodeSetup>>,
     fatal: watch::Sender<Option<Arc<NodeError>>>,
@@ -137,6 +140,7 @@ impl NodeContext {
             lock_waiters: LockWaiters::default(),
             watches: Watches::default(),
             request_metrics: Arc::default(),
+            refused_writes: RefusedWrites::default(),
             setup: watch::Sender::default(),
             fatal: watch::Sender::default(),
             identity,

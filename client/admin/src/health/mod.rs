@@ -24,6 +24,7 @@ mod nodes;
 mod problem;
 mod quorum;
 mod redundancy;
+mod refusals;
 mod replicas;
 mod shards;
 mod shares;
@@ -78,6 +79,21 @@ impl Health {
         self.worst_problem().is_none()
     }
 
+    /// Returns how many more nodes, whichever they are, can fail before some group loses its quorum. Returns
+    /// `None` if a group has none already, or no replicas are known.
+    pub fn failures_survived(&self) -> Option<usize> {
+        let spare_voters = |group: &GroupHealth| {
+            let count = |is_counted: fn(&str) -> bool| {
+                group.replicas.iter().filter(|replica| is_counted(&replica.role)).count()
+            };
+            let quorum = count(|role| role != "learner") / 2 + 1;
+            count(|role| matches!(role, "leader" | "follower"))
+                .checked_sub(quorum)
+                .filter(|_| group.has_quorum)
+        };
+        self.groups.iter().map(spare_voters).min().flatten()
+    }
+
     /// Returns the number of shards that are served.
     pub fn served_count(&self) -> usize {
         self.shards.iter().filter(|shard| shard.served).count()
@@ -103,7 +119,7 @@ pub fn assess(view: &ClusterView) -> Health {
     let clock_jumps = clocks::clock_jumps(view, &groups);
     let hot_shards = hot_shards::find(view, &groups, &statuses);
     let (shards, mut problems) = shards::assess(view, &groups, &moves);
-    problems.extend(controller_problem(view).into_iter().chain(recovery_problem(view)));
+    problems.extend(controller_problem(view, &groups).into_iter().chain(recovery_problem(view)));
     let drainable = nodes::drainable(view, &groups);
     problems.extend(nodes::problems(view, &groups, &drainable));
     problems.extend(links::problems(view, &groups, &statuses));
@@ -118,6 +134,7 @@ pub fn assess(view: &ClusterView) -> Health {
     problems.extend(hot_shards.iter().map(hot_shards::problem));
     problems.extend(shares::problems(view));
     problems.extend(clocks::problems(view, &groups, &clock_jumps));
+    problems.extend(refusals::problems(view));
     problems.extend(backups::problems(view, &freezes));
     problems.extend(cutover::problem(view, &groups));
     problems.sort_by_key(|problem| (problem.severity, problem.kind));
@@ -126,6 +143,7 @@ pub fn assess(view: &ClusterView) -> Health {
         let Ok(index) = groups.binary_search_by_key(&shard.owner, |group| group.gid) else { continue };
         let group = &mut groups[index];
         group.shards += usize::from(shard.served);
+        group.owned_shards += 1;
         // A node runs this on the reports of other nodes, and an overflow would stop it.
         group.keys = group.keys.saturating_add(shard.keys);
         group.bytes = group.bytes.saturating_add(shard.bytes);
@@ -133,11 +151,12 @@ pub fn assess(view: &ClusterView) -> Health {
     Health { problems, groups, shards, moves, hot_shards, freezes, clock_jumps }
 }
 
-fn controller_problem(view: &ClusterView) -> Option<Problem> {
+fn controller_problem(view: &ClusterView, groups: &groups::Groups) -> Option<Problem> {
     // Nodes that are all waiting to be initialised have said so.
     let is_waiting = |probed: &ProbedNode| probed.status.as_ref().is_ok_and(|status| status.bootstrap == 0);
     let is_new = !view.nodes.is_empty() && view.nodes.iter().all(is_waiting);
-    (view.config.is_none() && !is_new).then(|| {
+    let is_electing = groups.get(&0).is_some_and(|controller| controller.is_electing);
+    (view.config.is_none() && !is_new && !is_electing).then(|| {
         let problem = Problem::new(
             ProblemKind::ControllerUnreachable,
             "no controller replica is reachable, so shard health is unknown",

@@ -73,8 +73,12 @@ kinds! {
     RestoreOpen "restore_open" Critical false;
     /// Replicated time is ahead of the clocks.
     ClockJump "clock_jump" Critical false;
+    /// Shards refuse every write with a new idempotency key.
+    IdempotencyKeysFull "idempotency_keys_full" Critical false;
     /// No group with a quorum serves some shards.
     ShardsUnserved "shards_unserved" Critical false;
+    /// A group is starting or changing its leader, and has the voters to succeed.
+    Electing "electing" Warning false;
     /// A node does not respond.
     NodeUnreachable "node_unreachable" Warning false;
     /// A node responds at an endpoint, but not at the address that it advertises.
@@ -93,7 +97,7 @@ kinds! {
     SnapshotRefused "snapshot_refused" Warning false;
     /// A replica is far behind its leader.
     ReplicaLagging "replica_lagging" Warning false;
-    /// A node's clock differs from the others.
+    /// A node's clock differs from the others, or has just jumped.
     ClockSkew "clock_skew" Warning false;
     /// A shard move makes no progress.
     MoveStuck "move_stuck" Warning false;
@@ -129,6 +133,8 @@ kinds! {
     Misconfigured "misconfigured" Warning true;
     /// A user holds nearly all of its share of a resource. Other users are still served.
     ShareExhausted "share_exhausted" Warning true;
+    /// A group has been refusing writes at one of its limits for several seconds.
+    WritesRefused "writes_refused" Warning true;
     /// A user's Redis request has recently failed at a limit on its size or its time.
     RequestTooLarge "request_too_large" Warning true;
     /// One shard alone overloads its group, so no move can relieve that group.
@@ -156,6 +162,9 @@ pub struct Problem {
     pub kind: ProblemKind,
     /// How urgent it is.
     pub severity: Severity,
+    /// Whether it is a step of a routine operation, such as a Join, a drain or a backup, and ends by itself.
+    /// The cluster is not healthy until then, but needs no attention.
+    pub in_progress: bool,
     /// What is wrong, and why.
     pub message: String,
     /// What to do. Commands are in backticks.
@@ -175,7 +184,21 @@ impl Problem {
         let severity = kind.severity();
         let message = message.into();
         let next_step = next_step.into();
-        Self { kind, severity, message, next_step, since_ms: None, nodes: Vec::new(), groups: Vec::new() }
+        Self {
+            kind,
+            severity,
+            in_progress: false,
+            message,
+            next_step,
+            since_ms: None,
+            nodes: Vec::new(),
+            groups: Vec::new(),
+        }
+    }
+
+    /// Makes it a warning that is [in progress](Self::in_progress), if `is_routine`.
+    pub(super) fn routine_if(self, is_routine: bool) -> Self {
+        if is_routine { Self { severity: Severity::Warning, in_progress: true, ..self } } else { self }
     }
 
     /// Sets the start to `age_ms` before `now_ms`.

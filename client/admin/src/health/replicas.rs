@@ -8,6 +8,7 @@ use flotilla_proto::kv_v1::LAG_MAX;
 use crate::health::disks::STALLED_MS_MIN;
 use crate::health::groups::{GroupView, Groups, Statuses};
 use crate::health::problem::ByCause;
+use crate::health::quorum::ELECTION_MS_MAX;
 use crate::health::{ClusterView, Problem, ProblemKind, links};
 
 /// What is wrong with a replica on a reachable node.
@@ -96,13 +97,28 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, statuses: &Statuses)
                 && !(fault == Fault::DiskStalled && is_disk_reported(replica.node))
                 && !matches!(fault, Fault::CutOff(leader) if links::is_broken(statuses, replica.node, leader))
             {
-                faults.add((replica.node, fault), group.gid, age_ms);
+                let is_routine = is_routine(group, replica, &fault, age_ms);
+                faults.add((replica.node, fault, is_routine), group.gid, age_ms);
             }
         }
     }
-    faults.into_problems(view.now_ms, |(node, fault), gids| {
-        describe(view, *node, fault, gids).on_nodes([*node])
+    faults.into_problems(view.now_ms, |(node, fault, is_routine), gids| {
+        describe(view, *node, fault, gids).routine_if(*is_routine).on_nodes([*node])
     })
+}
+
+/// Returns whether `fault` only shows that the replica, or its leader, is new.
+fn is_routine(group: &GroupView, replica: &Replica, fault: &Fault, age_ms: Option<u64>) -> bool {
+    let change = group.record.and_then(|record| record.change.as_ref());
+    let is_added = change.is_some_and(|change| change.adding_node == replica.node);
+    let is_recent = age_ms.is_none_or(|age_ms| age_ms < ELECTION_MS_MAX);
+    let is_silent = group.seen_by_leader(replica.member).is_some_and(|it| it.silent_ms > 0);
+    match fault {
+        Fault::NotOpened => is_recent,
+        Fault::CutOff(_) => is_recent && (is_added || !is_silent),
+        Fault::NeedsSnapshot | Fault::Behind | Fault::Delayed(_) => is_added,
+        _ => false,
+    }
 }
 
 /// Reports the pairs of the group's replicas that the background comparison has found to differ.

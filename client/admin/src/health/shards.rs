@@ -6,7 +6,7 @@ use flotilla_proto::format::{self, agree};
 use flotilla_proto::kv_v1::{ShardPhase, ShardStatus};
 use serde::Serialize;
 
-use crate::health::groups::Groups;
+use crate::health::groups::{Groups, STARTUP_MS_MAX, has_started_within};
 use crate::health::{ActiveMove, ClusterView, Problem, ProblemKind, STUCK_MS_MIN};
 
 /// The state of one shard.
@@ -21,6 +21,8 @@ pub struct ShardHealth {
     pub served: bool,
     /// Whether the shard is briefly not served because a working move is in its handoff.
     pub in_cutover: bool,
+    /// Whether the shard is briefly not served because its group is starting or electing a leader.
+    pub waiting: bool,
     /// The number of keys, or 0 if no replica reports the shard.
     pub keys: u64,
     /// The size of the keys and values.
@@ -35,6 +37,9 @@ enum Cause {
     LeaderUnreachable,
     HandoffStuck,
     NotReceived,
+    /// The group has a leader, and is about to apply its first config.
+    Starting,
+    Electing,
 }
 
 /// Returns the state of every shard in the config, and one problem for each reason why some are not served.
@@ -72,9 +77,15 @@ pub(super) fn assess(
             _ if served => None,
             Some(moving) => handoff_failure(groups, moving),
             None if *assigned == 0 => Some((Cause::NoGroup, 0)),
-            None => leader_failure(groups, owner).or(Some((Cause::NotReceived, *assigned))),
+            None => leader_failure(groups, owner).or_else(|| match moving {
+                // The target responded before the handoff, and the source after it.
+                Some(moving) => handoff_failure(groups, moving),
+                None if is_starting(groups, *assigned) => Some((Cause::Starting, *assigned)),
+                None => Some((Cause::NotReceived, *assigned)),
+            }),
         };
-        if let Some((cause, gid)) = cause {
+        // An election is a problem of its own.
+        if let Some((cause, gid)) = cause.filter(|(cause, _)| *cause != Cause::Electing) {
             let (shards, gids) = unserved.entry(cause).or_default();
             shards.push(shard);
             gids.push(gid);
@@ -85,6 +96,7 @@ pub(super) fn assess(
             owner,
             served: served && !groups.get(&owner).is_some_and(|group| group.is_fenced()),
             in_cutover: !served && cause.is_none(),
+            waiting: matches!(cause, Some((Cause::Starting | Cause::Electing, _))),
             keys,
             bytes,
         });
@@ -98,7 +110,10 @@ pub(super) fn assess(
             groups.get(gid).is_some_and(|group| group.replicas.iter().any(|(_, it)| it.role != "stopped"))
         };
         let readable: Vec<u64> = gids.iter().copied().filter(is_readable).collect();
-        describe(cause, &shards, &gids, &readable).in_groups(gids).aged(view.now_ms, age_ms)
+        let is_routine =
+            cause == Cause::Starting || (cause == Cause::NoGroup && has_started_within(view, STARTUP_MS_MAX));
+        let problem = describe(cause, &shards, &gids, &readable).routine_if(is_routine);
+        problem.in_groups(gids).aged(view.now_ms, age_ms)
     };
     (shards, unserved.into_iter().map(problem).collect())
 }
@@ -110,13 +125,25 @@ fn recency(status: &ShardStatus) -> (u64, bool) {
 
 fn leader_failure(groups: &Groups, gid: u64) -> Option<(Cause, u64)> {
     let group = groups.get(&gid).filter(|group| gid != 0 && group.leader.is_none())?;
-    Some((if group.has_quorum() { Cause::LeaderUnreachable } else { Cause::NoQuorum }, gid))
+    let cause = match group.has_quorum() {
+        true => Cause::LeaderUnreachable,
+        false if group.is_electing => Cause::Electing,
+        false => Cause::NoQuorum,
+    };
+    Some((cause, gid))
+}
+
+/// Returns whether the group has applied no config yet, and the controller is able to supply one.
+fn is_starting(groups: &Groups, gid: u64) -> bool {
+    let state = groups.get(&gid).and_then(|group| group.state());
+    state.is_some_and(|state| state.config == 0) && groups.get(&0).is_some_and(|it| it.has_quorum())
 }
 
 /// Returns why a sealed shard stays unavailable, or `None` if its target is about to serve it.
 fn handoff_failure(groups: &Groups, moving: &ActiveMove) -> Option<(Cause, u64)> {
     let failing = (moving.failing_ms >= STUCK_MS_MIN).then_some((Cause::HandoffStuck, moving.to));
-    leader_failure(groups, moving.to).or_else(|| leader_failure(groups, moving.from)).or(failing)
+    let failures = [leader_failure(groups, moving.to), leader_failure(groups, moving.from), failing];
+    failures.into_iter().flatten().min_by_key(|(cause, _)| *cause == Cause::Electing)
 }
 
 /// `readable` are those of the groups `gids` that still have a running replica.
@@ -142,7 +169,7 @@ fn describe(cause: Cause, shards: &[u32], gids: &[u64], readable: &[u64]) -> Pro
         Cause::HandoffStuck => {
             (format!("the move to {groups} is stuck in its handoff"), "remove the cause of the stuck move")
         }
-        Cause::NotReceived => (
+        Cause::NotReceived | Cause::Starting | Cause::Electing => (
             format!("{groups} {has} not received {them} yet"),
             "wait; if this persists, check that the controller has a quorum and that no move is stuck",
         ),

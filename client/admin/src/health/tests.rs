@@ -1,5 +1,8 @@
 //! Each test changes the reports of a healthy cluster, and checks the complete list of problems.
 
+mod refusals;
+mod routine;
+
 use flotilla_proto::ctrl_v1::{
     GetSchedulerStatusResponse, GroupRecord, GroupState, NodeRecord, Replica, ReplicaChange, ShardConfig,
 };
@@ -239,11 +242,9 @@ fn majority_that_cannot_elect_without_a_lost_node_is_pointed_to_recovery() {
 }
 
 #[test]
-fn running_voters_without_a_leader_are_electing_only_at_first() {
-    let cases: [(&[u64], u64, &str); 4] = [
-        (&[], 1000, "nodes 1, 2, 3 are electing a leader"),
+fn running_voters_that_elect_no_leader_have_no_quorum() {
+    let cases: [(&[u64], u64, &str); 2] = [
         (&[], 20_000, "nodes 1, 2, 3 cannot elect a leader"),
-        (&[3], 4999, "nodes 1, 2, 3 are electing a leader"),
         (&[3], 5000, "nodes 1, 2, 3 respond here, but cannot all reach each other"),
     ];
     for (silent, age_ms, text) in cases {

@@ -173,6 +173,9 @@ impl CommandHandler {
 
     /// Records the final reply to a command, which was ready at `now`.
     pub(super) fn record_command(&self, routed: &RoutedCommand, reply: &Reply, now: Instant) {
+        if !reply.is_outcome() && routed.is_write() {
+            self.context.refused_writes.record(routed.gid(), reply, now);
+        }
         if let Some(operation) = Operation::of(&routed.op) {
             self.record(routed.group.id().gid, operation, Outcome::of_reply(reply), now - routed.received_at);
         }

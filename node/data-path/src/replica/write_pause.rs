@@ -1,4 +1,4 @@
-//! A group leader's part in a cut of a continuous backup: the write pause.
+//! A group leader's part in the cut of a continuous backup or an export: the write pause.
 //!
 //! Commands wait in the group's proposal queue with their timestamps, and keep their order. A waiting
 //! renewal of a TTL therefore precedes every command that could expire its key. A transaction across groups
@@ -57,10 +57,15 @@ impl WritePauses {
     /// Returns `KeyReserved` during a write pause. The coordinator then releases its locks and retries.
     pub fn check_prepare(&self, gid: GroupId) -> Result<(), Reply> {
         if self.is_active(gid) {
-            let message = "a continuous backup is pausing transactions for a moment: retry";
+            let message = "a continuous backup or an export is pausing transactions for a moment: retry";
             return Err(Reply { write_hold: true, ..Reply::refused(Code::KeyReserved, message) });
         }
         Ok(())
+    }
+
+    /// Ends the write pause of group `gid`, if it has one.
+    pub fn end(&self, gid: GroupId) {
+        self.groups.lock().remove(&gid);
     }
 
     fn is_active(&self, gid: GroupId) -> bool {

@@ -2,6 +2,7 @@
 
 mod readiness;
 pub mod redact;
+pub(crate) mod refusals;
 mod shares;
 
 use std::time::Duration;
@@ -31,6 +32,7 @@ impl NodeContext {
             storage_bytes: self.store.recent_directory_bytes(),
             shares: self.share_usages(),
             oversized_requests: self.quota.oversized_requests(),
+            write_refusals: self.write_refusals(),
             setup,
             memory_critical: self.store.memory().pressure() == Pressure::Critical,
             // Each replica's size may block. One hand-off of the worker thread serves them all, whereas one

@@ -1,7 +1,7 @@
 //! Decides whether the node is ready. There are two checks, because their users need different things.
 //!
 //! * A **load balancer** asks whether the node can take client requests. One group's outage must not make it
-//!   drop every node, so contact with any one quorum is enough, unless the whole cluster refuses clients.
+//!   drop every node, so one usable group with shards is enough, unless the whole cluster refuses clients.
 //! * A **rolling restart**, and so Kubernetes, asks whether the next node may be stopped. That requires every
 //!   replica that belongs on this node to count towards its group's quorum again.
 
@@ -21,8 +21,27 @@ const CONTROLLER_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 impl NodeContext {
     /// Returns why a load balancer should not send requests to this node, or `None` if it may.
-    pub fn not_serving_reason(&self) -> Option<String> {
-        self.not_member_reason().or_else(|| self.cut_off_reason()).or_else(|| self.closed_reason())
+    /// `reaches_shards` says whether the node can use any group that has shards, once that is known.
+    pub fn not_serving_reason(&self, reaches_shards: Option<bool>) -> Option<String> {
+        let unreachable = "the node is in contact with no quorum of any group that has shards";
+        let shards_reason = || match reaches_shards {
+            Some(reaches) => (!reaches).then(|| unreachable.to_owned()),
+            None => self.cut_off_reason(),
+        };
+        self.not_member_reason().or_else(shards_reason).or_else(|| self.closed_reason())
+    }
+
+    /// Returns whether a replica on this node shows that the node can use a group that has shards. That a
+    /// follower hears from its leader does not show that the node can call others, but its heartbeats do.
+    pub fn has_serving_replica(&self) -> bool {
+        let config = self.topology.current().config;
+        let can_call = self.controller.has_leader_answered_within(CONTROLLER_SILENCE_MAX);
+        self.replicas.all().iter().any(|(_, hosted)| {
+            let HostedReplica::Shards(group) = hosted else { return false };
+            config.shards.contains(&group.id().gid.get())
+                && group.has_quorum()
+                && (can_call || group.watch().borrow().role == Role::Leader)
+        })
     }
 
     /// Returns why a rolling restart must wait for this node, or `None` if it need not.

@@ -17,9 +17,9 @@ pub fn status(report: &mut GetStatusResponse) {
         setup.shared_settings.retain(|name, _| !name.to_lowercase().contains("backup"));
         &mut setup.errors
     });
-    for error in
-        replicas.chain(setup).chain(scrub.map(|scrub| &mut scrub.error)).filter(|error| !error.is_empty())
-    {
+    let refusals = report.write_refusals.iter_mut().map(|refusal| &mut refusal.error);
+    let errors = replicas.chain(setup).chain(refusals).chain(scrub.map(|scrub| &mut scrub.error));
+    for error in errors.filter(|error| !error.is_empty()) {
         *error = "an error that only admins can see".to_owned();
     }
 }
@@ -42,7 +42,9 @@ pub fn url(url: &str) -> String {
 #[cfg(test)]
 mod tests {
     use flotilla_proto::ctrl_v1::{Recovery, RefillSource};
-    use flotilla_proto::kv_v1::{BusyKey, DiskStatus, MoveProgress, NodeSetup, ReplicaStatus, ScrubStatus};
+    use flotilla_proto::kv_v1::{
+        BusyKey, DiskStatus, MoveProgress, NodeSetup, ReplicaStatus, ScrubStatus, WriteRefusal,
+    };
 
     use super::*;
 
@@ -59,6 +61,7 @@ mod tests {
                 errors: vec![secret()],
             }),
             busy_keys: vec![BusyKey { key: secret(), ..Default::default() }],
+            write_refusals: vec![WriteRefusal { error: secret(), ..Default::default() }],
             disk_status: Some(DiskStatus { scrub, ..Default::default() }),
             ..Default::default()
         };
