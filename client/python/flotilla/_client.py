@@ -11,6 +11,7 @@ from . import op
 from ._arguments import Data, to_addresses, to_bytes, to_ttl_ms
 from ._endpoint import Tls
 from ._lock import Lock
+from ._results import Entry
 from ._transaction import Transaction, transact
 from ._transport import Stream, Transport
 from ._watch import Watch
@@ -149,10 +150,11 @@ class Client:
         end: Data = b"",
         limit: int | None = None,
         keys_only: bool = False,
-    ) -> Iterator[pb.Entry]:
+    ) -> Iterator[Entry]:
         """Yields the `key`, `value` and `version` of up to `limit` keys with `prefix`, in byte order.
 
-        `start` is inclusive and `end` exclusive. A scan is not a point-in-time read, and has no overall time limit.
+        `start` is inclusive and `end` exclusive. A scan of several pages is not a point-in-time read, and has no
+        overall time limit. The `value` of a Redis collection is `None`.
         """
         if limit == 0:
             return
@@ -162,7 +164,7 @@ class Client:
         with closing(Stream[pb.ScanResponse](self._transport, "Scan", request)) as stream:
             while (page := stream.next()) is not None:
                 request.after = page.entries[-1].key
-                yield from page.entries
+                yield from map(Entry._of, page.entries)
                 if limit is not None:
                     request.limit -= len(page.entries)
                     if request.limit == 0:

@@ -1,5 +1,6 @@
 """The connection to one address, and the credentials that all connections share."""
 
+import codecs
 import math
 import time
 from collections.abc import Sequence
@@ -18,18 +19,26 @@ PROBE_INTERVAL_SECONDS = 0.25
 PROBE_TIMEOUT_SECONDS = 5
 
 
+def read_pem(path: Path) -> bytes:
+    """Returns a PEM file with each block on a new line. gRPC skips one that follows a byte order mark or a block."""
+    pem = path.read_bytes()
+    if b"\0" in pem:
+        raise OSError(f"{path} is binary or UTF-16: convert it to PEM in UTF-8")
+    return pem.replace(codecs.BOM_UTF8, b"").replace(b"----------BEGIN ", b"-----\n-----BEGIN ")
+
+
 class Tls:
     """A client's PEM files and its token."""
 
     def __init__(self, ca_cert: str | Path, key: str | Path | None, cert: str | Path | None, token: str | None) -> None:
-        self.paths = [Path(path).absolute() if path else None for path in (ca_cert, key, cert)]
+        self.paths = [Path(path).expanduser().absolute() if path else None for path in (ca_cert, key, cert)]
         self.token = token
         self.files: list[bytes | None] = []
         self.reload()
 
     def reload(self) -> bool:
         """Reads the files, and returns whether they have changed. Raises `OSError` if one is unreadable."""
-        previous, self.files = self.files, [path.read_bytes() if path else None for path in self.paths]
+        previous, self.files = self.files, [read_pem(path) if path else None for path in self.paths]
         return self.files != previous
 
     def credentials(self) -> grpc.ChannelCredentials:

@@ -15,7 +15,7 @@ from typing import Self
 from . import flotilla_pb2 as pb
 from ._arguments import to_ttl_ms
 from ._errors import FlotillaError, LockHeldError, LockLostError
-from ._transport import ATTEMPT_SHARE, TRANSIENT_REASONS, Transport
+from ._transport import ATTEMPT_SHARE, PAUSE_SECONDS_MIN, TRANSIENT_REASONS, Transport
 
 # The range of the TTL, as in the Rust client. A shorter one could not be renewed in time.
 TTL_SECONDS_MIN = 1
@@ -103,8 +103,22 @@ class Lock:
                     raise
 
     def _renew(self) -> bool:
+        lost_at = self._renewed_at + self._ttl * LOST_AFTER
+        if time.monotonic() < lost_at:
+            try:
+                return self._keep_alive(lost_at - time.monotonic())
+            except FlotillaError:
+                if time.monotonic() < lost_at + PAUSE_SECONDS_MIN:
+                    raise
+        # A pause of this process has taken the renewal's time. The lock may still be held until its TTL ends.
+        remaining = self._renewed_at + self._ttl - time.monotonic()
+        if remaining <= 0:
+            logging.getLogger("flotilla").warning("this process was paused beyond the TTL of the lock %r", self.key)
+            return False
+        return self._keep_alive(remaining / 2)
+
+    def _keep_alive(self, timeout: float) -> bool:
         sent_at = time.monotonic()
-        timeout = self._renewed_at + self._ttl * LOST_AFTER - sent_at
         request = pb.KeepAliveRequest(key=self.key, ttl_ms=to_ttl_ms(self._ttl), expected_version=self.token)
         found = self._transport.call("KeepAlive", request, pb.KeepAliveResponse, timeout=timeout).found
         self._renewed_at = sent_at

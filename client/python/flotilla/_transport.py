@@ -10,7 +10,7 @@ import threading
 import time
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Any, Generic, Protocol, TypeVar, cast
 
 import grpc
@@ -29,6 +29,10 @@ BACKOFF_SECONDS_MAX = 0.5
 PROBE_POLL_SECONDS = 0.02
 # One node gets this part of a call's time, so that a node that hangs leaves time for others.
 ATTEMPT_SHARE = 1 / 3
+# A wait that ends this much too late shows that the process was paused, as by SIGSTOP or a debugger.
+PAUSE_SECONDS_MIN = 0.5
+# The age from which a write that may have been applied is not sent again. Its idempotency key lasts for 10 minutes.
+REPEAT_SECONDS_MAX = 540
 # A fence that lasts longer needs an operator, or is that of a release that names no successor.
 FENCED_SECONDS_MAX = 120
 
@@ -152,14 +156,17 @@ class Transport:
     def call(
         self, method: str, request: object, _response: type[R], *, is_write: bool = False, timeout: float | None = None
     ) -> R:
-        """Repeats a request that is safe to repeat until it succeeds, or until `timeout` seconds have passed."""
+        """Repeats a request that is safe to repeat until it succeeds, or until `timeout` seconds have passed.
+
+        Without `timeout`, the client's applies, and a pause of this process does not count towards it.
+        """
+        is_strict = timeout is not None
         timeout = self.timeout if timeout is None else timeout
-        deadline = time.monotonic() + timeout
         attempt_timeout = timeout * ATTEMPT_SHARE if len(self.endpoints) > 1 else timeout
-        attempts = Attempts(self, deadline=deadline, is_write=is_write)
+        attempts = Attempts(self, deadline=time.monotonic() + timeout, is_write=is_write, is_strict=is_strict)
         while True:
             try:
-                return cast(R, attempts.call(method, request, min(attempt_timeout, deadline - time.monotonic())))
+                return cast(R, attempts.call(method, request, attempt_timeout))
             except grpc.RpcError as error:
                 attempts.back_off_or_raise(error)
 
@@ -191,10 +198,15 @@ class Transport:
 class Attempts:
     """The attempts of one call. Without a deadline, they go on for one timeout after the first failure."""
 
-    def __init__(self, transport: Transport, *, deadline: float | None = None, is_write: bool = False) -> None:
+    def __init__(
+        self, transport: Transport, *, deadline: float | None = None, is_write: bool = False, is_strict: bool = False
+    ) -> None:
         self.transport = transport
         self.deadline = deadline
         self.is_write = is_write
+        self.is_strict = is_strict
+        # Only the wall clock runs while the host sleeps.
+        self.started = (time.monotonic(), time.time())
         self.may_be_applied = False
         self.endpoint = transport.current
         self.failures: dict[str, str] = {}
@@ -209,9 +221,23 @@ class Attempts:
             raise self.error("UNAVAILABLE", "the client is closed: create a new one") from None
 
     def call(self, method: str, request: object, timeout: float | None) -> Any:
-        response = self.send(method, request, timeout)
+        if timeout is not None and self.deadline is not None:
+            timeout = min(timeout, self.deadline - time.monotonic())
+        with self.waiting(math.inf if timeout is None else max(timeout, 0)):
+            response = self.send(method, request, timeout)
         self.transport.on_success(self.endpoint)
         return response
+
+    @contextmanager
+    def waiting(self, seconds_max: float) -> Iterator[None]:
+        """Leaves a wait out of the call's time if a pause of this process has prolonged it."""
+        started = time.monotonic()
+        try:
+            yield
+        finally:
+            elapsed = time.monotonic() - started
+            if self.deadline is not None and not self.is_strict and elapsed > seconds_max + PAUSE_SECONDS_MIN:
+                self.deadline += elapsed
 
     def back_off_or_raise(self, error: grpc.RpcError, *, may_repeat_write: bool = True) -> None:
         """Chooses the next endpoint and waits, or raises the call's `FlotillaError`."""
@@ -236,7 +262,12 @@ class Attempts:
                 if self.is_untrusted():
                     raise self.error("UNAUTHENTICATED", f"{UNTRUSTED_MESSAGE} ({message})") from None
                 raise self.error(reason, message) from None
-            time.sleep(delay)
+            with self.waiting(delay):
+                time.sleep(delay)
+            age = max(time.monotonic() - self.started[0], time.time() - self.started[1])
+            if self.may_be_applied and age > REPEAT_SECONDS_MAX:
+                message = f"this process was paused, and a repeat after {age:.0f} s could apply it twice"
+                raise self.error(reason, message) from None
             if usable:
                 self.endpoint = usable
                 return

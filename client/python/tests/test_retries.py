@@ -10,6 +10,7 @@ import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import grpc
 
@@ -173,6 +174,43 @@ class Retries(Scripted):
         )
         self.assertRaises(flotilla.CompactedError, list, client.watch())
         self.assertEqual([request.cursor for request in self.requests], ["", "1", "2"])
+
+    def test_watch_joins_the_responses_of_one_transaction_across_a_reconnect(self):
+        def response(cursor, *events):
+            return pb.WatchResponse(cursor=cursor, events=[pb.Event(kind="PUT", key=k, more=m) for k, m in events])
+
+        watch = self.connect(
+            [response("1"), response("2", (b"a", True)), BROKEN],
+            [response("2"), response("3", (b"b", False)), response("4", (b"c", True)), "COMPACTED"],
+        ).watch()
+        batch = next(watch)
+        self.assertEqual(([event.key for event in batch.events], batch.cursor), ([b"a", b"b"], "3"))
+        self.assertRaises(flotilla.CompactedError, next, watch)
+        self.assertEqual(([request.cursor for request in self.requests], watch.cursor), (["", "2"], "3"))
+
+    def test_redis_collection_has_no_value(self):
+        keys = [{"key": b"hash", "collection": "hash"}, {"key": b"empty"}]
+        client = self.connect([pb.ScanResponse(entries=keys)], [pb.WatchResponse(), pb.WatchResponse(events=keys)])
+        for found in list(client.scan()), next(client.watch()).events:
+            self.assertEqual([(it.value, it.collection) for it in found], [(None, "hash"), (b"", "")])
+
+    def pause(self, clock, seconds):
+        """Returns a step during which `seconds` pass on a clock of the module `time`, and which then fails."""
+        real, offset = getattr(time, clock), []
+        self.enterContext(mock.patch.object(time, clock, lambda: real() + sum(offset)))
+        return lambda: offset.append(seconds) or BROKEN
+
+    def test_pause_of_the_client_does_not_count_towards_the_timeout(self):
+        self.assertEqual(self.connect(self.pause("monotonic", 100), pb.PutResponse(version=7)).put("k", "v"), 7)
+
+    def test_write_is_not_repeated_after_a_sleep_that_outlasts_its_idempotency_key(self):
+        client = self.connect(self.pause("time", 3600), pb.PutResponse())
+        self.assertRaisesRegex(flotilla.OutcomeUnknownError, "was paused", client.put, "k", "v")
+
+    def test_lock_outlasts_a_pause_that_is_shorter_than_its_ttl(self):
+        steps = [pb.KeepAliveResponse(found=True), pb.CompareAndSetResponse(succeeded=True)]
+        with self.connect(pb.LockResponse(token=4), self.pause("monotonic", 800), *steps).lock("k", ttl=1000) as lock:
+            self.assertEqual(lock.token, 4)
 
     def test_another_thread_ends_a_watch(self):
         watch = self.connect([pb.WatchResponse(cursor="1"), HANG]).watch()
