@@ -167,8 +167,8 @@ check_unused_claims() {
         .items[].metadata | select(.annotations[\"$DRAINED\"] == null) | .name
         | select((ltrimstr(\$prefix) | tonumber? // 0) > \$replicas and startswith(\$prefix))")
     [ -z "$claims" ] || fail "replicas is $REPLICAS, but an earlier installation may have left data in" $claims \
-        "as well; install with as many replicas as it had, and then lower the number. To discard all of its data" \
-        "instead, delete every claim data-$NAME-N."
+        "as well. Run \"helm uninstall $RELEASE\", install with as many replicas as it had, and then lower the" \
+        "number. To discard all of its data instead, also delete every claim data-$NAME-N."
 }
 
 # check_change STATEFUL_SET: refuses the changes after which a restarted node could not join the others.
@@ -186,10 +186,36 @@ check_change() {
             "'$CA_SECRET'; to change tls in this way, uninstall the release, which keeps the data, and install it again"
 }
 
+# Prints the remaining nodes that are down. The controller needs some seconds to notice that, so they are also probed.
+remaining_down() {
+    { flotilla status --json || true; } | jq -n --argjson replicas "$REPLICAS" '
+        input | .nodes[] | select(.node <= $replicas and (.reachable and .health == "alive" | not)) | .node'
+}
+
+# drain NODE: waits until the node has no replicas, or prints why that cannot happen.
+drain() {
+    local down status
+    while true; do
+        down=$(remaining_down) || { echo "the cluster does not answer" >&2 && return 1; }
+        [ -z "$down" ] || { echo "these remaining nodes are down: ${down//$'\n'/, }" >&2 && return 1; }
+        flotilla ctl drain "$1" --wait --wait-timeout 10s && return || status=$?
+        [ "$status" = 3 ] || return 1
+    done
+}
+
+# give_up NODE...: returns the nodes to service, and fails.
+give_up() {
+    local node
+    for node in "$@"; do
+        flotilla ctl drain "$node" --cancel || echo "node $node stays drained until the next upgrade" >&2
+    done
+    fail "cannot lower replicas to $REPLICAS, for the reason above; no pod was stopped"
+}
+
 # scale_down CURRENT: moves all replicas off the nodes above REPLICAS. They stay registered, because a secure cluster
 # would never accept the id of a removed node again.
 scale_down() {
-    local down leaving node deadline=$((SECONDS + 30))
+    local down leaving node draining=() deadline=$((SECONDS + 30))
     log_in
     # A pod that is just starting could get replicas before it stops.
     while
@@ -197,16 +223,14 @@ scale_down() {
             fail "cannot lower replicas, because the cluster does not answer"
         [ "$(wc -w <<<"$leaving")" -lt $(($1 - REPLICAS)) ] && [ $SECONDS -lt $deadline ]
     do sleep 2; done
-    down=$(registered ".node <= $REPLICAS and .health != \"alive\"")
+    down=$(remaining_down)
     [ -z "$down" ] || fail "cannot lower replicas while these remaining nodes are down:" $down
     while [ -n "$leaving" ]; do
         for node in $leaving; do
-            flotilla ctl drain "$node" || {
-                for node in $leaving; do flotilla ctl drain "$node" --cancel; done
-                fail "cannot lower replicas to $REPLICAS, for the reason above; no pod was stopped"
-            }
+            draining+=("$node")
+            flotilla ctl drain "$node" || give_up "${draining[@]}"
         done
-        for node in $leaving; do flotilla ctl drain "$node" --wait; done
+        for node in $leaving; do drain "$node" || give_up "${draining[@]}"; done
         leaving=$(registered ".node > $REPLICAS and .node <= $1 and (.drained | not)")
     done
     for node in $(seq $((REPLICAS + 1)) "$1"); do mark_claim "$node" '"true"'; done

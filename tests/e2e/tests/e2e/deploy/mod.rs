@@ -47,6 +47,22 @@ mod interop {
     }
 
     #[tokio::test]
+    async fn scale_down_is_refused_or_undone_if_a_remaining_node_has_just_stopped() {
+        tools::system("jq");
+        for (stop_at, succeeds, drains) in
+            [("0", false, ""), ("1", false, "4\n5\n4 --cancel\n5 --cancel\n"), ("9", true, "4\n5\n")]
+        {
+            let mut command = Command::new("bash");
+            command.arg(in_repository("tests/e2e/tests/e2e/deploy/scale_down.sh"));
+            command.arg(in_repository("deploy/helm/flotilla/files/hooks.sh")).arg(stop_at);
+            let output = command.output().await.expect("bash runs");
+            let stdout = String::from_utf8_lossy(&output.stdout);
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert_eq!((output.status.success(), &*stdout), (succeeds, drains), "{stderr}");
+        }
+    }
+
+    #[tokio::test]
     async fn docker_compose_accepts_the_compose_file() {
         let compose = tools::pinned("docker-compose");
         let mut command = Command::new(compose);
