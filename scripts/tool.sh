@@ -10,9 +10,9 @@
 
 set -euo pipefail
 
-readonly DEBIAN_PACKAGES=(ca-certificates chromium curl datefudge dpkg-dev e2fsprogs eatmydata iproute2 iptables
-    mmdebstrap mount openssl php-cli php-illuminate-queue php-illuminate-redis php-redis procps python3-venv
-    ruby-sidekiq strace wamerican)
+readonly DEBIAN_PACKAGES=(ca-certificates chromium curl datefudge dpkg-dev e2fsprogs eatmydata iproute2 iptables jq
+    mmdebstrap mount openssl php-cli php-illuminate-queue php-illuminate-redis php-predis php-redis procps
+    python3-venv ruby-sidekiq strace wamerican)
 
 # The libraries that the tests import, followed by their dependencies.
 readonly PYTHON_PACKAGES="django==5.2.20 grpcio==1.86.1 limits==5.8.0 playwright==1.66.1 pyyaml==6.0.5 redis==8.2.1
@@ -43,6 +43,7 @@ declare -rA RECIPES=(
     [node]="install_node nodejs==22.22.3 bullmq@6.9.0 ioredis@6.2.0"
     [prometheus]="from_debian prometheus"
     [promtool]="install_promtool"
+    [pwsh]="from_conda_forge powershell==7.6.6"
     [python]="from_pypi $PYTHON_PACKAGES"
     [redis-server]="from_conda_forge valkey-server==9.1.0"
     [ruff]="from_pypi ruff==0.17.5"

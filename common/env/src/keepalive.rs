@@ -6,10 +6,12 @@
 //!
 //! * While a ping is unanswered or a write is blocked, any byte from the other side proves that it is alive.
 //! * The sender of a large message would receive nothing. So a receiver that spends most of its time waiting
-//!   for the rest of DATA frames sends an empty PROGRESS frame at intervals. That is an extension frame,
-//!   which other implementations ignore (RFC 9113, section 5.5).
+//!   for the rest of DATA frames sends an empty PROGRESS frame at intervals. RFC 9113 says to ignore such an
+//!   extension frame, but .NET closes the connection. A client therefore gets them only once a request has
+//!   shown that it is Flotilla's own.
 //! * Sending or receiving a PROGRESS frame is what postpones the timeouts of [`crate::progress`]. It does not
 //!   happen on a connection that keeps up with its traffic, so a hung call there times out as usual.
+//! * Other clients get much longer to answer a ping. Node.js, for one, answers only between its tasks.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -24,6 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::transport::server::Connected;
 
+use crate::connections::ADDRESS_METADATA;
 use crate::net::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use crate::progress;
 
@@ -39,6 +42,10 @@ const ACK: u8 = 1;
 const PROGRESS_FRAME: &[u8] = &[0, 0, 0, PROGRESS, 0, 0, 0, 0, 0];
 /// The shortest interval between two PROGRESS frames.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// Replaces [`KEEPALIVE_TIMEOUT`] for a client that is not Flotilla's own. etcd allows 20 s.
+const FOREIGN_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The headers that HTTP proxies add to a request.
+const PROXY_HEADERS: [&str; 4] = ["forwarded", "via", "x-forwarded-for", "x-forwarded-proto"];
 /// How much is read ahead of the HTTP/2 library at a time, and in total.
 const READ_AHEAD_BYTES: usize = 4 * 1024;
 const READ_AHEAD_BYTES_MAX: usize = 64 * 1024;
@@ -57,15 +64,33 @@ pub enum Remote {
 /// Makes a connection send a PROGRESS frame. A relay passes on the progress of its second hop with it.
 #[derive(Default)]
 pub struct ProgressReporter {
+    /// Whether the other side is known to be a node or Flotilla's own client.
+    is_own_remote: AtomicBool,
     is_due: AtomicBool,
     writer: AtomicWaker,
 }
 
 impl ProgressReporter {
-    /// Tells the other side that a slow transfer has advanced.
+    /// Tells the other side that a slow transfer has advanced, unless it may be a foreign client.
     pub fn report(&self) {
-        self.is_due.store(true, Ordering::Release);
-        self.writer.wake();
+        if self.is_own_remote() {
+            self.is_due.store(true, Ordering::Release);
+            self.writer.wake();
+        }
+    }
+
+    /// Learns from the `headers` of a request whether Flotilla's own client has opened the connection.
+    pub fn identify_client(&self, headers: &http::HeaderMap) {
+        if !self.is_own_remote()
+            && headers.contains_key(ADDRESS_METADATA)
+            && !PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
+        {
+            self.is_own_remote.store(true, Ordering::Release);
+        }
+    }
+
+    fn is_own_remote(&self) -> bool {
+        self.is_own_remote.load(Ordering::Acquire)
     }
 }
 
@@ -140,6 +165,7 @@ impl<S: Socket> KeepaliveSocket<S> {
     pub fn new(socket: S, remote: Remote, on_progress: impl Fn() + Send + 'static) -> Self {
         let now = Instant::now();
         let own_preface_bytes = if remote == Remote::Server { PREFACE_BYTES } else { 0 };
+        let is_own_remote = AtomicBool::new(remote != Remote::Client);
         Self {
             socket,
             remote,
@@ -153,7 +179,7 @@ impl<S: Socket> KeepaliveSocket<S> {
             blocked_since: None,
             interval_start: now,
             receiving_time: Duration::ZERO,
-            reporter: Arc::default(),
+            reporter: Arc::new(ProgressReporter { is_own_remote, ..ProgressReporter::default() }),
             unsent: &[],
             read_ahead: Vec::new(),
             timer: Box::pin(sleep_until(now)),
@@ -202,7 +228,9 @@ impl<S: Socket> KeepaliveSocket<S> {
             Remote::Client => progress::allowance(self.written_bytes - self.confirmed_bytes),
             Remote::Server | Remote::Node => Duration::ZERO,
         };
-        Some(asked_at.max(self.read_at + KEEPALIVE_INTERVAL) + KEEPALIVE_TIMEOUT + allowance)
+        let timeout =
+            if self.reporter.is_own_remote() { KEEPALIVE_TIMEOUT } else { FOREIGN_KEEPALIVE_TIMEOUT };
+        Some(asked_at.max(self.read_at + KEEPALIVE_INTERVAL) + timeout + allowance)
     }
 
     /// Fails if the deadline has passed, and otherwise has the task woken when it does.
@@ -347,12 +375,19 @@ mod tests {
         bytes
     }
 
-    /// Returns a server's socket that has read the preface, and the other end.
-    async fn accept(remote: Remote) -> (KeepaliveSocket<DuplexStream>, DuplexStream) {
+    /// The headers of a request from Flotilla's own client, from another, and from the former via a proxy.
+    const OWN: &[&str] = &[ADDRESS_METADATA];
+    const FOREIGN: &[&str] = &["user-agent"];
+    const PROXIED: &[&str] = &[ADDRESS_METADATA, "x-forwarded-for"];
+
+    /// Returns a server's socket that has read the preface and a request with `headers`, and the other end.
+    async fn accept(remote: Remote, headers: &[&str]) -> (KeepaliveSocket<DuplexStream>, DuplexStream) {
         let (near, mut far) = duplex(BUFFER_BYTES);
         let mut socket = KeepaliveSocket::new(near, remote, || {});
         far.write_all(&[0; PREFACE_BYTES]).await.unwrap();
         socket.read_exact(&mut [0; PREFACE_BYTES]).await.unwrap();
+        let header = |name: &&str| (name.parse().unwrap(), http::HeaderValue::from_static("a"));
+        socket.reporter.identify_client(&headers.iter().map(header).collect());
         (socket, far)
     }
 
@@ -365,10 +400,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unanswered_ping_fails_the_connection_only_after_silence() {
-        for (remote, alive, expected) in
-            [(Remote::Node, 0, 4), (Remote::Node, 30, 34), (Remote::Client, 0, 12)]
-        {
-            let (mut socket, mut far) = accept(remote).await;
+        for (remote, headers, alive, expected) in [
+            (Remote::Node, OWN, 0, 4),
+            (Remote::Node, OWN, 30, 34),
+            (Remote::Client, OWN, 0, 12),
+            (Remote::Client, FOREIGN, 0, 40),
+        ] {
+            let (mut socket, mut far) = accept(remote, headers).await;
             let start = Instant::now();
             socket.write_all(&[frame(DATA, 0, 512 * 1024), frame(PING, 0, 8)].concat()).await.unwrap();
             let mut received = Vec::new();
@@ -381,7 +419,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn connection_may_be_silent_after_an_answered_ping() {
-        let (mut socket, mut far) = accept(Remote::Node).await;
+        let (mut socket, mut far) = accept(Remote::Node, OWN).await;
         socket.write_all(&frame(PING, 0, 8)).await.unwrap();
         for byte in frame(PING, ACK, 8) {
             far.write_u8(byte).await.unwrap();
@@ -392,7 +430,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn blocked_writer_that_does_not_read_still_notices_progress() {
-        let (mut socket, mut far) = accept(Remote::Node).await;
+        let (mut socket, mut far) = accept(Remote::Node, OWN).await;
         let start = Instant::now();
         let data = frame(DATA, 0, BUFFER_BYTES);
         let (written, ()) = tokio::join!(socket.write_all(&data), report_progress(&mut far, 30));
@@ -403,9 +441,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_frames_that_arrive_slowly_are_reported() {
-        for (chunk_bytes, reports) in [(1000, 0), (250, 6)] {
-            let (mut socket, mut far) = accept(Remote::Node).await;
+    async fn only_frames_that_arrive_slowly_are_reported_and_not_to_foreign_clients() {
+        for (remote, headers, chunk_bytes, reports) in [
+            (Remote::Node, OWN, 1000, 0),
+            (Remote::Node, OWN, 250, 6),
+            (Remote::Client, OWN, 250, 6),
+            (Remote::Client, FOREIGN, 250, 0),
+            (Remote::Client, PROXIED, 250, 0),
+        ] {
+            let (mut socket, mut far) = accept(remote, headers).await;
             let mut buffer = vec![0; chunk_bytes];
             for chunk in frame(DATA, 0, 1000 - HEADER_BYTES).repeat(2).chunks(chunk_bytes) {
                 sleep(SECOND).await;

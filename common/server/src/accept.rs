@@ -8,6 +8,7 @@
 //!   HTTP/2 preface; after it, the server's keep-alive detects dead peers. On the HTTP port the handshake
 //!   never completes. Instead, the timeout starts again whenever the connection makes progress
 //!   ([`ProgressTracker`]), and a connection that is in use is evicted only after those that are not.
+//!   Between two requests it may be idle for longer, unless it is not evictable and the port is crowded.
 //!   On the Redis port the handshake is the first byte. It has no timeout, because clients open the
 //!   connections of a pool long before they use them.
 //! * At the limit, the [`Acceptor`] evicts the oldest connection that has not completed its handshake. If
@@ -77,19 +78,21 @@ enum Timed {
     Nothing,
 }
 
-/// The limits of the clients' gRPC port. The HTTP/2 preface is 24 bytes long.
+/// The limits of the clients' gRPC port. The HTTP/2 preface is 24 bytes long, and a client that is busy with
+/// other work sends it late.
 const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
     connections: 16384,
     fd_limit_divisor: 3,
     handshake_bytes: 24,
-    handshake_timeout: Duration::from_secs(10),
+    handshake_timeout: Duration::from_secs(20),
     timed: Timed::Handshake,
     refusal: b"",
     resource: ResourceKind::GrpcConnections,
 };
 /// The limits of the peer port, to which each other node opens one connection per class of traffic. Clients
 /// that use up their port's connections therefore cannot keep nodes apart.
-const PEER_LIMITS: ConnectionLimits = ConnectionLimits { fd_limit_divisor: 6, ..GRPC_LIMITS };
+const PEER_LIMITS: ConnectionLimits =
+    ConnectionLimits { fd_limit_divisor: 6, handshake_timeout: Duration::from_secs(10), ..GRPC_LIMITS };
 /// The limits of the HTTP port. The timeout does not apply while a handler works on a complete request.
 const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
     connections: 1024,
@@ -121,6 +124,11 @@ impl ConnectionLimits {
     fn connections_max(self) -> usize {
         let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
         self.connections.min(files.unwrap_or(usize::MAX) / self.fd_limit_divisor)
+    }
+
+    /// Returns whether `open` connections are so many that a user may soon have its whole share, of 7/16.
+    fn is_crowded(self, open: usize) -> bool {
+        8 * open > 3 * self.connections_max()
     }
 }
 
@@ -424,6 +432,35 @@ struct Handshake {
     bytes: usize,
     timeout: Option<Pin<Box<Sleep>>>,
     progress: Option<ProgressTracker>,
+    limits: ConnectionLimits,
+}
+
+impl Handshake {
+    /// Returns whether the timeout has expired. It starts again if an HTTP connection is not stalled.
+    fn has_expired(
+        &mut self,
+        cx: &mut Context<'_>,
+        handling: Option<&Handling>,
+        permit: &ConnectionPermit,
+    ) -> bool {
+        let Some(timeout) = &mut self.timeout else { return false };
+        while timeout.as_mut().poll(cx).is_ready() {
+            let Some((handling, tracker)) = handling.zip(self.progress.as_mut()) else { return true };
+            if !handling.is_waiting_for_handler() {
+                let is_in_the_way =
+                    permit.is_established() && self.limits.is_crowded(permit.open.load(Ordering::Relaxed));
+                if is_in_the_way
+                    || handling.is_waiting_for_body()
+                    || !tracker.may_stay_idle(self.limits.handshake_timeout)
+                {
+                    return true;
+                }
+                permit.used.store(false, Ordering::Relaxed);
+            }
+            timeout.as_mut().reset(Instant::now() + self.limits.handshake_timeout);
+        }
+        false
+    }
 }
 
 impl Connection {
@@ -438,6 +475,7 @@ impl Connection {
             bytes: limits.handshake_bytes,
             timeout: (limits.timed != Timed::Nothing).then(|| Box::pin(sleep(limits.handshake_timeout))),
             progress: (limits.timed == Timed::Progress).then(ProgressTracker::default),
+            limits,
         });
         Self {
             stream,
@@ -477,16 +515,24 @@ impl Connection {
         }
     }
 
+    // Polls a write or a flush, and tells the tracker of an HTTP connection whether it is blocked.
+    fn poll_output<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        output: impl FnOnce(Pin<&mut Box<dyn Socket>>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let polled = output(Pin::new(self.check_handshake(cx)?), cx);
+        if let Some(Handshake { progress: Some(tracker), .. }) = &mut self.handshake {
+            tracker.is_write_blocked = polled.is_pending();
+        }
+        polled
+    }
+
     // Fails once the handshake has timed out or the connection is evicted. Writes and flushes check this too,
     // because a server that is blocked on writing a response does not read.
     fn check_handshake(&mut self, cx: &mut Context<'_>) -> io::Result<&mut Box<dyn Socket>> {
-        let timeout = self.handshake.as_mut().and_then(|handshake| handshake.timeout.as_mut());
-        let expired = timeout.is_some_and(|timeout| {
-            if timeout.is_elapsed() && self.handling.as_ref().is_some_and(|it| it.is_waiting_for_handler()) {
-                timeout.as_mut().reset(Instant::now() + HTTP_LIMITS.handshake_timeout);
-            }
-            timeout.as_mut().poll(cx).is_ready()
-        });
+        let handling = self.handling.as_deref();
+        let expired = self.handshake.as_mut().is_some_and(|it| it.has_expired(cx, handling, &self.permit));
         // Polling takes a lock. An established connection skips it, unless its eviction had already begun.
         let is_safe = self.permit.is_established() && self.permit.counted.load(Ordering::Acquire);
         let evicted = !is_safe && self.evicted.as_mut().poll(cx).is_ready();
@@ -528,14 +574,14 @@ impl AsyncRead for Connection {
 impl AsyncWrite for Connection {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let written = ready!(Pin::new(this.check_handshake(cx)?).poll_write(cx, bytes))?;
+        let written = ready!(this.poll_output(cx, |stream, cx| stream.poll_write(cx, bytes)))?;
         this.permit.quota.record_transfer(written);
         this.track_progress(|tracker| tracker.on_write(written));
         Poll::Ready(Ok(written))
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(self.get_mut().check_handshake(cx)?).poll_flush(cx)
+        self.get_mut().poll_output(cx, |stream, cx| stream.poll_flush(cx))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -548,7 +594,7 @@ impl AsyncWrite for Connection {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let written = ready!(Pin::new(this.check_handshake(cx)?).poll_write_vectored(cx, slices))?;
+        let written = ready!(this.poll_output(cx, |stream, cx| stream.poll_write_vectored(cx, slices)))?;
         this.permit.quota.record_transfer(written);
         this.track_progress(|tracker| tracker.on_write(written));
         Poll::Ready(Ok(written))
@@ -723,6 +769,33 @@ mod tests {
         connection.read_u8().await.expect("the request continues");
         pause().await;
         assert_eq!(connection.read_u8().await.expect_err("timed out").kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn only_an_http_connection_between_requests_outlasts_a_load_balancer() {
+        let mut acceptor = Acceptor { needs_credentials: true, ..acceptor(HTTP_LIMITS).await };
+        for case in ["idle", "unused", "header", "unread", "crowded"] {
+            acceptor.limits.connections = if case == "crowded" { 2 } else { 8 };
+            let (mut client, mut connection) = pair(&mut acceptor).await;
+            connection.handling = Some(Arc::default());
+            connection.quota().set_authenticated();
+            if case != "unused" {
+                connection.write_u8(1).await.expect("a response");
+            }
+            if case == "header" {
+                client.write_u8(1).await.expect("write");
+                connection.read_u8().await.expect("a request begins");
+            }
+            tokio::time::pause();
+            let started = Instant::now();
+            let error = match case {
+                "unread" => connection.write_all(&vec![0; 64 << 20]).await.expect_err("timed out"),
+                _ => connection.read_u8().await.expect_err("timed out"),
+            };
+            assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+            assert_eq!(started.elapsed().as_secs() > 600, case == "idle", "{case}");
+            tokio::time::resume();
+        }
     }
 
     #[tokio::test]

@@ -29,11 +29,10 @@ use tonic::transport::Server;
 use tower::ServiceExt;
 use tower::util::MapRequestLayer;
 
-use crate::Port;
 use crate::accept::{Acceptor, Connection, ConnectionInfo};
 use crate::coalesce::CoalescingSocket;
 use crate::quota::{ClientQuota, Footprint, NodeQuota};
-use crate::request_memory;
+use crate::{Port, gzip, request_memory};
 
 /// The maximum number of concurrent calls on one connection; further calls wait. Two nodes keep a few streams
 /// open for each group that both host, and a cluster has at most 1024 groups.
@@ -177,6 +176,7 @@ async fn serve_connection(
         }
         let info = request.extensions_mut().remove::<(ConnectionInfo, Arc<ProgressReporter>)>();
         let (info, reporter) = info.expect("the server adds it to every request");
+        reporter.identify_client(request.headers());
         request.extensions_mut().insert(reporter);
         let quota = info.quota.clone();
         if port != Port::Peer && !quota.may_open_call() {
@@ -188,6 +188,7 @@ async fn serve_connection(
         // Other nodes bound what they send, and Raft must not wait for the memory of clients.
         let footprint = (port != Port::Peer).then(|| quota.footprint());
         if let Some(footprint) = &footprint {
+            request = gzip::decompress(request, &quota, footprint);
             request = request_memory::meter(request, quota.clone(), footprint.clone());
         } else {
             quota.set_peer();

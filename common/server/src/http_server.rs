@@ -37,6 +37,9 @@ const LINGER_BYTES_MAX: u64 = 32 * 1024 * 1024;
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The part of a request that counts as progress.
 const PROGRESS_BYTES: usize = 64 * 1024;
+/// How long a connection may wait for its next request. A load balancer answers 502 if the node closes a
+/// connection that it is about to use, and Google's keeps them for 600 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(620);
 
 /// Decides when an HTTP connection has made progress, which restarts its timeout.
 ///
@@ -48,6 +51,10 @@ pub(crate) struct ProgressTracker {
     responded: bool,
     /// The bytes read since the last progress.
     read_bytes: usize,
+    /// Whether the client has not taken all that was written.
+    pub(crate) is_write_blocked: bool,
+    /// The sum of the timeouts that have expired since the last progress.
+    idle_time: Duration,
 }
 
 impl ProgressTracker {
@@ -63,8 +70,18 @@ impl ProgressTracker {
 
     /// Records a write of `bytes`, and returns whether that is progress.
     pub(crate) fn on_write(&mut self, bytes: usize) -> bool {
-        self.responded |= bytes > 0;
+        if bytes > 0 {
+            self.responded = true;
+            self.idle_time = Duration::ZERO;
+        }
         bytes > 0
+    }
+
+    /// Records that `timeout` has passed without progress. Returns whether the connection only waits for its
+    /// next request, and may go on waiting.
+    pub(crate) fn may_stay_idle(&mut self, timeout: Duration) -> bool {
+        self.idle_time += timeout;
+        self.responded && !self.is_write_blocked && self.idle_time < IDLE_TIMEOUT
     }
 }
 
@@ -80,7 +97,11 @@ pub(crate) struct Handling {
 
 impl Handling {
     pub(crate) fn is_waiting_for_handler(&self) -> bool {
-        Arc::strong_count(&self.handlers) > 1 && Arc::strong_count(&self.bodies) == 1
+        Arc::strong_count(&self.handlers) > 1 && !self.is_waiting_for_body()
+    }
+
+    pub(crate) fn is_waiting_for_body(&self) -> bool {
+        Arc::strong_count(&self.bodies) > 1
     }
 }
 

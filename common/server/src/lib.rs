@@ -15,6 +15,7 @@ pub mod auth;
 mod coalesce;
 pub mod fence;
 pub mod grpc_server;
+mod gzip;
 pub mod http_server;
 pub mod metrics;
 mod owner;

@@ -115,6 +115,7 @@ impl Outcome {
             | Code::SessionExpired
             | Code::Compacted
             | Code::WriteIdReused
+            | Code::ReplyDiscarded
             | Code::IdempotencyKeyReused => Self::Rejected,
             Code::PermissionDenied => Self::Denied,
             Code::ReadOnly | Code::Fenced => Self::ReadOnly,
@@ -134,6 +135,7 @@ impl Outcome {
             | Reason::NotAnInteger
             | Reason::WrongType
             | Reason::IdempotencyKeyReused
+            | Reason::ReplyDiscarded
             | Reason::Compacted
             | Reason::LockHeld
             | Reason::LockNotHeld => Self::Rejected,

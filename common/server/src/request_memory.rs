@@ -13,7 +13,7 @@ use tonic::body::Body;
 use crate::quota::{ClientQuota, Footprint, MemoryPermit};
 
 /// The length of the prefix of a gRPC message: a compression flag and a big-endian length.
-const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 /// The size from which a message waits for memory.
 const LARGE_BYTES: usize = 256 * 1024;
 /// How often a message on a command stream waits a second for memory. Its refusal ends all commands on that
@@ -32,10 +32,19 @@ pub(crate) fn meter(
         path if path.ends_with("/CommandStream") => Some(STREAM_WAITS_MAX),
         _ => Some(1),
     };
-    request.map(|body| {
-        let reader = Reader { body, quota, footprint, waits_max, framing: Framing::default(), permit: None };
-        Body::new(StreamBody::new(stream::try_unfold(reader, Reader::next_frame)))
-    })
+    request.map(|body| meter_body(body, quota, footprint, waits_max))
+}
+
+/// Returns `body`, whose large messages wait up to `waits_max` seconds for memory. If that is `None`, they
+/// only count towards `footprint`.
+pub(crate) fn meter_body(
+    body: Body,
+    quota: ClientQuota,
+    footprint: Arc<Footprint>,
+    waits_max: Option<usize>,
+) -> Body {
+    let reader = Reader { body, quota, footprint, waits_max, framing: Framing::default(), permit: None };
+    Body::new(StreamBody::new(stream::try_unfold(reader, Reader::next_frame)))
 }
 
 struct Reader {

@@ -1,5 +1,6 @@
 //! The gateway's gRPC service `flotilla.v1.Kv`, called through its generated stub and with grpcurl.
 
+mod clients;
 mod interop;
 mod lifecycle;
 mod operations;

@@ -13,7 +13,7 @@ use super::fixture::AttackFixture;
 /// How many connections one attacker opens.
 const CONNECTIONS: usize = 1000;
 /// How long a node waits for the HTTP/2 preface before it closes the connection.
-const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The size of a value that is large enough to fill HTTP/2 flow-control windows.
 const VALUE_BYTES: usize = 4 << 20;
 
