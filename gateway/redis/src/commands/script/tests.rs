@@ -86,6 +86,8 @@ fn no_script_escapes_the_time_limit() {
         &format!("{spin} xpcall(spin, spin) return 'caught'"),
         &format!("{spin} error(setmetatable({{}}, {{__index = spin, __tostring = spin}})[1])"),
         "local function f() pcall(f) pcall(f) end f()",
+        &format!("{spin} coroutine.resume(coroutine.create(spin)) return 'caught'"),
+        "local function f() pcall(coroutine.wrap(f)) pcall(coroutine.wrap(f)) end f()",
         "while true do redis.pcall('ping') end",
         "return ('a'):rep(200):find(('a*'):rep(20) .. 'b')",
         "return ('a'):rep(2^20):gsub('.-b', '')",
@@ -108,7 +110,11 @@ fn script_without_loops_or_calls_is_stopped_before_its_end() {
         let work = statement.repeat(10_000);
         let text = format!("local a, x = ('0'):rep(2^23) local b = a .. '1' {work}");
         let started = std::time::Instant::now();
-        check(Duration::from_millis(100), &[(&text, "the time limit of 100ms")]);
+        let in_coroutine = format!("coroutine.wrap(function() {text} end)()");
+        check(
+            Duration::from_millis(100),
+            &[&text, &in_coroutine].map(|it| (&**it, "the time limit of 100ms")),
+        );
         assert!(started.elapsed() < Duration::from_secs(60), "{statement}");
     }
 }
@@ -145,6 +151,8 @@ fn no_script_escapes_the_memory_limits() {
         &[
             ("return ('a'):rep(2^29)", memory),
             ("pcall(string.rep, 'a', 2^29) return 'caught'", memory),
+            ("coroutine.resume(coroutine.create(string.rep), 'a', 2^29) return 'caught'", memory),
+            ("pcall(coroutine.wrap(function() return ('a'):rep(2^29) end)) return 'caught'", memory),
             ("xpcall(function() return ('a'):rep(2^29) end, tostring) return 'caught'", memory),
             ("xpcall(error, function() return ('a'):rep(2^29) end) return 'caught'", memory),
             ("local s, t = ('a'):rep(2^22), {} for i = 1, 99 do t[i] = s .. i end", memory),
@@ -180,6 +188,7 @@ fn recursion_does_not_overflow_the_native_stack() {
             (&nested("f()"), "stack overflow"),
             (&nested("error(select(2, pcall(f)), 0)"), "stack overflow"),
             (&nested("error(select(2, xpcall(f, tostring)), 0)"), "stack overflow"),
+            (&nested("coroutine.wrap(f)()"), "stack overflow"),
             (&nested("string.gsub('a', 'a', f)"), "stack overflow"),
             (&nested("table.sort({1, 2}, f)"), "stack overflow"),
             (&nested("tostring(setmetatable({}, {__tostring = f}))"), "stack overflow"),
@@ -217,8 +226,8 @@ fn run_leaves_nothing_for_the_next() {
         visit(_G, '_G') visit(__lua, '__lua') visit(getmetatable(''), 'string') return found .. '.'";
     let names = "local t = {} for name in pairs(_G) do t[#t + 1] = name end table.sort(t) \
                  return '<' .. table.concat(t, ' ') .. '>'";
-    let allowed = "<_G _VERSION assert bit cjson cmsgpack collectgarbage error gcinfo getmetatable ipairs \
-                   loadstring math next os pairs pcall rawequal rawget rawset redis select server \
+    let allowed = "<_G _VERSION assert bit cjson cmsgpack collectgarbage coroutine error gcinfo getmetatable \
+                   ipairs loadstring math next os pairs pcall rawequal rawget rawset redis select server \
                    setmetatable string struct table tonumber tostring type unpack xpcall>";
     check(
         AMPLE,

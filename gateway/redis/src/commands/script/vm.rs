@@ -52,7 +52,7 @@ pub(super) struct Vm {
 impl Vm {
     /// Creates a VM, which takes a few milliseconds.
     pub fn new() -> mlua::Result<Self> {
-        let common = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS;
+        let common = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS | StdLib::COROUTINE;
         let lua = Lua::new_with(common | StdLib::BIT | StdLib::UTF8 | StdLib::DEBUG, LuaOptions::new())?;
         // Nothing changes the VM's own globals, so Luau may resolve them when it loads the libraries.
         lua.globals().set_safeenv(true);
@@ -166,8 +166,8 @@ fn interrupt_between_instructions(lua: &Lua) -> mlua::Result<()> {
             }
         }
     }
-    // SAFETY: the closure only sets two fields of the VM, which `exec_raw` has locked. Scripts have no
-    // coroutines, so all of them run on this Lua thread.
+    // SAFETY: the closure only sets two fields of the VM, which `exec_raw` has locked. Scripts run on this
+    // Lua thread, and their coroutines inherit its setting.
     unsafe {
         lua.exec_raw((), |state| {
             (*ffi::lua_callbacks(state)).debugstep = Some(step);

@@ -9,42 +9,15 @@ local DEFAULTS = {
     encode_number_precision = 14,
     encode_keep_buffer = true,
     encode_invalid_numbers = false,
+    decode_invalid_numbers = true,
     -- An array with a larger index than `sparse_safe`, and than `sparse_ratio` times its elements, is an
     -- object if `sparse_convert` is set, and otherwise an error.
     sparse_convert = false,
     sparse_ratio = 2,
     sparse_safe = 10,
 }
-local settings = DEFAULTS
-
-local cjson = { null = null }
-
-local function setting(name, value)
-    if value ~= nil then
-        if name == "encode_number_precision" and not (math.floor(value) >= 1 and math.floor(value) <= 14) then
-            fail("bad argument #1 to '%s' (expected integer between 1 and 14)", name)
-        end
-        settings = table.clone(settings)
-        if type(DEFAULTS[name]) == "number" then
-            settings[name] = math.floor(value)
-        else
-            settings[name] = value ~= "off" and value
-        end
-    end
-    return settings[name]
-end
-
-for name in pairs(DEFAULTS) do
-    if not string.find(name, "^sparse") then
-        cjson[name] = function(value)
-            return setting(name, value)
-        end
-    end
-end
-
-function cjson.encode_sparse_array(convert, ratio, safe)
-    return setting("sparse_convert", convert), setting("sparse_ratio", ratio), setting("sparse_safe", safe)
-end
+-- Those of the instance whose `encode` or `decode` is running.
+local settings
 
 local UNESCAPED =
     { b = "\b", f = "\f", n = "\n", r = "\r", t = "\t", ['"'] = '"', ["\\"] = "\\", ["/"] = "/" }
@@ -118,7 +91,7 @@ local function encode(value, depth)
     return "{" .. table.concat(parts, ",") .. "}"
 end
 
-function cjson.encode(...)
+local function encode_argument(...)
     if select("#", ...) ~= 1 then
         fail("bad argument #1 to 'encode' (expected 1 argument)")
     end
@@ -191,7 +164,10 @@ local function advance(reader)
         elseif word == "null" then
             kind, value = "T_NULL", null
         else
-            value = tonumber(word)
+            -- JSON has no plus sign, leading zero, hexadecimal number, infinity or NaN.
+            local is_allowed = settings.decode_invalid_numbers
+                or string.find(word, "^%-?%d") and not string.find(word, "^%-?0[%dxX]")
+            value = is_allowed and tonumber(word) or nil
             kind = value and "T_NUMBER" or string.find(first, "[-%d]") and "invalid number" or "invalid token"
         end
     end
@@ -235,7 +211,7 @@ local function decode(reader, depth)
     end
 end
 
-function cjson.decode(text)
+local function decode_argument(text)
     if type(text) ~= "string" and type(text) ~= "number" then
         fail("bad argument #1 to 'decode' (string expected, got %s)", type(text))
     end
@@ -246,13 +222,61 @@ function cjson.decode(text)
     return value
 end
 
+-- Returns an instance of the library, which keeps its settings in `state.settings`.
+local function new(state)
+    local cjson = { null = null, _NAME = "cjson", _VERSION = "2.1.0" }
+
+    local function setting(name, value)
+        if value ~= nil then
+            if name == "encode_number_precision" and not (math.floor(value) >= 1 and math.floor(value) <= 14) then
+                fail("bad argument #1 to '%s' (expected integer between 1 and 14)", name)
+            end
+            state.settings = table.clone(state.settings)
+            if type(DEFAULTS[name]) == "number" then
+                state.settings[name] = math.floor(value)
+            else
+                state.settings[name] = value ~= "off" and value
+            end
+        end
+        return state.settings[name]
+    end
+
+    for name in pairs(DEFAULTS) do
+        if not string.find(name, "^sparse") then
+            cjson[name] = function(value)
+                return setting(name, value)
+            end
+        end
+    end
+
+    function cjson.encode_sparse_array(convert, ratio, safe)
+        return setting("sparse_convert", convert), setting("sparse_ratio", ratio), setting("sparse_safe", safe)
+    end
+
+    for name, convert in pairs({ encode = encode_argument, decode = decode_argument }) do
+        cjson[name] = function(...)
+            settings = state.settings
+            return convert(...)
+        end
+    end
+
+    function cjson.new()
+        return new({ settings = DEFAULTS })
+    end
+
+    return cjson
+end
+
+local shared = { settings = DEFAULTS }
+
 local function reset()
-    settings = DEFAULTS
+    shared.settings = DEFAULTS
 end
 
 -- Returns the name of a setting with which Redis would give later scripts another text than the defaults do.
 -- The other settings only decide what is an error.
 local function changed_format()
+    settings = shared.settings
     if settings.encode_number_precision ~= DEFAULTS.encode_number_precision then
         return "encode_number_precision"
     end
@@ -260,4 +284,4 @@ local function changed_format()
     return settings.sparse_convert and settings.sparse_ratio > 0 and is_stricter and "encode_sparse_array"
 end
 
-return cjson, reset, changed_format
+return new(shared), reset, changed_format

@@ -2,7 +2,7 @@
 
 local fail, native = ...
 
-local cmsgpack = {}
+local cmsgpack = { _NAME = "cmsgpack", _VERSION = "lua-cmsgpack 0.4.0" }
 
 function cmsgpack.pack(...)
     local count = select("#", ...)

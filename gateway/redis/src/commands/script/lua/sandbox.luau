@@ -89,6 +89,26 @@ function globals.xpcall(body, handler)
     end))
 end
 
+globals.coroutine = pick(coroutine, "create running status yield")
+
+function globals.coroutine.resume(...)
+    return check_outcome(coroutine.resume(...))
+end
+
+local function raise_or_return(is_ok, ...)
+    if not is_ok then
+        error((...), 0)
+    end
+    return ...
+end
+
+function globals.coroutine.wrap(body)
+    local thread = coroutine.create(body)
+    return function(...)
+        return raise_or_return(check_outcome(coroutine.resume(thread, ...)))
+    end
+end
+
 -- A position in a string has 64 bits in Lua 5.1, and 32 in Luau. Beyond 64 bits, the CPU decides in both.
 local function position(value)
     local number = tonumber(value)
@@ -127,6 +147,7 @@ for name, search in pairs(pick(string, "find gmatch gsub match")) do
         return search(text, pattern, ...)
     end
 end
+globals.string.gfind = globals.string.gmatch
 getmetatable("").__index = globals.string
 table.freeze(getmetatable(""))
 
