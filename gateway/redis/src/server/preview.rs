@@ -1,4 +1,4 @@
-//! [`Preview`]: the start of a key of any type, for the dashboard. It is read with ordinary commands.
+//! [`Preview`]: the start of a collection, for the dashboard. It is read with ordinary commands.
 
 use std::sync::Arc;
 
@@ -13,8 +13,7 @@ use crate::execution::executor::Executor;
 use crate::resp::value::Value;
 
 /// For each type: the command for its length, that for its first elements, and the replies for each element.
-const TYPES: [(&str, &str, &str, usize); 6] = [
-    ("string", "strlen", "getrange 0 4095", 1),
+const TYPES: [(&str, &str, &str, usize); 5] = [
     ("hash", "hlen", "hscan 0 count 100", 2),
     ("list", "llen", "lrange 0 99", 1),
     ("set", "scard", "sscan 0 count 100", 1),
@@ -27,10 +26,8 @@ const TYPES: [(&str, &str, &str, usize); 6] = [
 pub struct Preview {
     /// The name of the type, as in the reply to `TYPE`.
     pub type_name: &'static str,
-    /// The number of elements, or of bytes in a string.
+    /// The number of elements.
     pub length: i64,
-    /// The milliseconds until the key expires, if it does.
-    pub ttl_ms: Option<i64>,
     /// The parts of about 100 elements, such as a member and its score. Empty if they are too large.
     pub elements: Vec<Vec<Bytes>>,
 }
@@ -48,13 +45,12 @@ pub(super) async fn read(
     let Some((type_name, length, start, width)) = known else { return Ok(None) };
     // The key may be replaced or deleted between the commands.
     let Value::Integer(length) = run(length).await? else { return Ok(None) };
-    let Value::Integer(ttl_ms @ -1..) = run("pttl").await? else { return Ok(None) };
     let items = match run(start).await? {
         Value::Array(mut reply) if start.contains("scan") => reply.pop().map_or_else(Vec::new, items),
         reply => items(reply),
     };
     let elements = items.chunks(width).map(|element| element.iter().flat_map(parts).collect()).collect();
-    Ok(Some(Preview { type_name, length, ttl_ms: (ttl_ms >= 0).then_some(ttl_ms), elements }))
+    Ok(Some(Preview { type_name, length, elements }))
 }
 
 /// Runs `command` with `key` as its first argument.
@@ -85,7 +81,6 @@ fn items(reply: Value) -> Vec<Value> {
         Value::Pairs(pairs) => {
             pairs.into_iter().map(|(member, score)| Value::Array(vec![member, score])).collect()
         }
-        Value::Bulk(_) => vec![reply],
         _ => Vec::new(),
     }
 }

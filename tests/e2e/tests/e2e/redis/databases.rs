@@ -74,9 +74,10 @@ async fn database_is_apart_from_other_databases_roles_and_apis() {
         (&format!("GET /v1/watch?prefix={stored}"), 400, "reserved"),
         (&format!("GET /v1/kv?prefix={stored}"), 200, r#""entries":[]"#),
         ("GET /api/databases/3/keys", 200, r#""key":"b""#),
-        ("GET /api/databases/3/preview?key=a", 200, r#""text":"3""#),
+        ("GET /api/databases/3/key?key=a", 200, r#""version":""#),
+        (&format!("GET /api/databases/0/key?key={stored}b"), 400, "reserved"),
         ("GET /api/databases/4/keys", 403, "in database 4"),
-        ("GET /api/databases/4/preview?key=b", 403, "in database 4"),
+        ("GET /api/databases/4/key?key=b", 403, "in database 4"),
     ] {
         let response = cluster.http_as(1, &tls, Some(&token), request, "").await;
         assert!(response.0 == status && response.1.contains(part), "{request}: {response:?}");
