@@ -26,6 +26,7 @@ mod server;
 mod tests;
 mod tree;
 
+pub use commands::export;
 pub use resp::parser;
 pub use resp::value::{Protocol, Value};
 pub use server::NodeInfo;

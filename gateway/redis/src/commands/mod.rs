@@ -3,6 +3,7 @@
 
 pub(crate) mod arguments;
 mod bitmaps;
+pub mod export;
 mod float;
 mod hashes;
 mod keys;

@@ -111,7 +111,7 @@ fn encode_score(score: f64) -> u64 {
 }
 
 /// Reads the score at the start of `bytes`.
-fn decode_score(bytes: &[u8]) -> Result<f64, Stop> {
+pub(super) fn decode_score(bytes: &[u8]) -> Result<f64, Stop> {
     let bits = u64::from_be_bytes(*bytes.first_chunk().ok_or_else(corrupt)?);
     Ok(f64::from_bits(if bits & SIGN_BIT == 0 { !bits } else { bits ^ SIGN_BIT }))
 }

@@ -22,8 +22,8 @@ use crate::resp::value::Value;
 
 /// The limit on the name of a group or a consumer. Each pending entry repeats its consumer's.
 const NAME_BYTES_MAX: usize = 4096;
-const ENTRIES: &[u8] = b"s";
-const GROUPS: &[u8] = b"g";
+pub(super) const ENTRIES: &[u8] = b"s";
+pub(super) const GROUPS: &[u8] = b"g";
 
 /// The part of a stream that is in the root of its tree.
 #[derive(Default)]
@@ -400,7 +400,7 @@ impl Stream<'_> {
 }
 
 impl Header {
-    fn decode(mut bytes: Bytes) -> Result<Self, Stop> {
+    pub fn decode(mut bytes: Bytes) -> Result<Self, Stop> {
         Ok(Self {
             length: bytes.try_get_u64()? as usize,
             last_id: Id(bytes.try_get_u128()?),
@@ -436,7 +436,7 @@ impl StreamEntry {
 }
 
 impl Group {
-    fn decode(name: Bytes, mut value: Bytes) -> Result<Self, Stop> {
+    pub fn decode(name: Bytes, mut value: Bytes) -> Result<Self, Stop> {
         Ok(Self {
             name,
             number: value.try_get_u64()?,
@@ -445,11 +445,11 @@ impl Group {
         })
     }
 
-    fn consumer_prefix(&self) -> Vec<u8> {
+    pub fn consumer_prefix(&self) -> Vec<u8> {
         prefix(b'c', &[self.number])
     }
 
-    fn pending_prefix(&self) -> Vec<u8> {
+    pub fn pending_prefix(&self) -> Vec<u8> {
         prefix(b'p', &[self.number])
     }
 
@@ -459,7 +459,7 @@ impl Group {
 }
 
 impl Consumer {
-    fn decode(name: Bytes, mut value: Bytes) -> Result<Self, Stop> {
+    pub fn decode(name: Bytes, mut value: Bytes) -> Result<Self, Stop> {
         Ok(Self {
             name,
             number: value.try_get_u64()?,
@@ -470,7 +470,7 @@ impl Consumer {
 }
 
 impl Pending {
-    fn decode(id: Id, mut value: Bytes) -> Result<Self, Stop> {
+    pub fn decode(id: Id, mut value: Bytes) -> Result<Self, Stop> {
         Ok(Self {
             id,
             delivered_ms: value.try_get_i64()?,
@@ -513,15 +513,15 @@ fn join(prefix: &[u8], rest: &[u8]) -> Bytes {
     [prefix, rest].concat().into()
 }
 
-fn with_id(prefix: &[u8], id: Id) -> Bytes {
+pub(super) fn with_id(prefix: &[u8], id: Id) -> Bytes {
     join(prefix, &id.0.to_be_bytes())
 }
 
-fn id_of(key: &[u8]) -> Result<Id, Stop> {
+pub(super) fn id_of(key: &[u8]) -> Result<Id, Stop> {
     key.last_chunk().map(|bytes| Id(u128::from_be_bytes(*bytes))).ok_or_else(corrupt)
 }
 
-fn name_of(key: &Bytes, prefix: &[u8]) -> Result<Bytes, Stop> {
+pub(super) fn name_of(key: &Bytes, prefix: &[u8]) -> Result<Bytes, Stop> {
     key.starts_with(prefix).then(|| key.slice(prefix.len()..)).ok_or_else(corrupt)
 }
 

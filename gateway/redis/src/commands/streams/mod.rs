@@ -5,6 +5,7 @@
 //! and another consumer may claim it. All of this is one collection ([`layout`]), so it changes atomically.
 
 mod entries;
+pub(super) mod export;
 mod groups;
 mod id;
 mod info;
