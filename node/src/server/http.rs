@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 use tonic::service::Routes;
 
 use super::cross_site::{self, AllowedHosts};
-use super::health;
+use super::health::Health;
 use crate::metrics::Metrics;
 
 /// The largest JSON request body, which holds a URL and a few numbers. The gateway has its own limit.
@@ -30,6 +30,7 @@ const BODY_BYTES_MAX: usize = 64 * 1024;
 #[derive(Clone)]
 pub struct HttpServer {
     pub context: Arc<NodeContext>,
+    pub health: Arc<Health>,
     pub metrics: Metrics,
 }
 
@@ -78,7 +79,7 @@ async fn readyz(
     Extension(caller): Extension<flotilla_server::auth::Caller>,
     uri: axum::http::Uri,
 ) -> (StatusCode, String) {
-    health::readyz(&server.context, &caller, uri.query())
+    server.health.readyz(&caller, uri.query())
 }
 
 async fn metrics(

@@ -88,7 +88,7 @@ pub(crate) struct Details {
     pub database: u8,
     /// Whether it has sent `READONLY`, as a cluster client does to a replica.
     pub is_read_only: bool,
-    library_name: String,
+    pub library_name: String,
     library_version: String,
 }
 

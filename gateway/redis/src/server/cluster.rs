@@ -38,6 +38,8 @@ use crate::server::connection_state::ConnectionState;
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the answers are reused. After a failover, all clients ask at once.
 const LEADERS_AGE_MAX: Duration = Duration::from_millis(100);
+/// The name with which StackExchange.Redis introduces itself.
+const STACK_EXCHANGE: &str = "SE.Redis";
 const LAST_SLOT: u32 = SLOTS - 1;
 
 pub(crate) const COMMANDS: &[Command] = &[
@@ -94,6 +96,8 @@ pub(super) struct Layout {
     leaderless_slots: u32,
     /// Whether the node has such slots, and reaches neither most nodes nor the controller's leader.
     pub is_isolated: bool,
+    /// Whether the node passes the checks of load balancers.
+    is_serving: bool,
 }
 
 pub(super) struct Node {
@@ -115,11 +119,21 @@ impl Node {
     }
 }
 
+/// Returns whether the connection may see a cluster. StackExchange.Redis asks every server for its nodes,
+/// also under Sentinel. Given any, it would bypass a load balancer, and refuse other databases and commands
+/// on several slots.
+pub(super) fn is_enabled(state: &ConnectionState) -> bool {
+    !state.record().details.lock().library_name.starts_with(STACK_EXCHANGE)
+}
+
 fn describe(
     state: &mut ConnectionState,
     reply: fn(&Layout) -> Value,
 ) -> BoxFuture<'_, Result<Value, OutcomeUnknown>> {
     Box::pin(async move {
+        if !is_enabled(state) {
+            return Ok(Value::error("ERR This instance has cluster support disabled"));
+        }
         let server = state.server();
         let led = server.leaders.get(server.gateway()).await;
         Ok(led.map_or_else(error::reply, |led| reply(&Layout::of_connection(state, &led))))
@@ -132,7 +146,8 @@ impl Layout {
         let server = state.server();
         let local = state.record().local.map(|address| address.to_string()).unwrap_or_default();
         let client = state.call().quota.address().map(|address| address.ip().to_canonical());
-        Self::new(&server.gateway().topology(), led, server.info.node.get(), &local, client)
+        let layout = Self::new(&server.gateway().topology(), led, server.info.node.get(), &local, client);
+        Self { is_serving: server.not_serving_reason().is_none(), ..layout }
     }
 
     /// Returns what the node `own` tells `client`. `local` is its address until the registry has one.
@@ -175,7 +190,14 @@ impl Layout {
             assigned_slots += slots;
             leaderless_slots += if led_groups.contains(gid) { 0 } else { slots };
         }
-        Self { epoch: view.config.num, nodes, assigned_slots, leaderless_slots, is_isolated }
+        Self {
+            epoch: view.config.num,
+            nodes,
+            assigned_slots,
+            leaderless_slots,
+            is_isolated,
+            is_serving: true,
+        }
     }
 
     /// Returns the primary for the Sentinel clients of `service`.
@@ -233,11 +255,12 @@ impl Layout {
     }
 
     /// The state stays `ok` while a group has no leader. Clients would otherwise stop using the other groups.
-    /// As in Redis Cluster, it is `fail` on the minority side of a partition.
+    /// As in Redis Cluster, it is `fail` on the minority side of a partition. So it is if `PING` fails.
     fn info(&self) -> Value {
         let assigned = self.assigned_slots;
+        let is_ok = assigned == SLOTS && self.is_serving && !self.is_isolated;
         Value::text(field_lines(&[
-            ("cluster_state", if assigned == SLOTS && !self.is_isolated { "ok" } else { "fail" }.to_owned()),
+            ("cluster_state", if is_ok { "ok" } else { "fail" }.to_owned()),
             ("cluster_slots_assigned", assigned.to_string()),
             ("cluster_slots_ok", (assigned - self.leaderless_slots).to_string()),
             ("cluster_slots_pfail", self.leaderless_slots.to_string()),

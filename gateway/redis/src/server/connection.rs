@@ -15,7 +15,7 @@
 //! Many libraries write a whole pipeline before they read its first reply. If the server stopped reading as
 //! soon as it could not write, both sides would wait forever. The connection therefore runs commands until it
 //! holds 8 MiB of replies, and then buffers up to 16 MiB of further commands. Beyond that it stops reading,
-//! which only slows a client that reads too. If the client takes nothing for 10 seconds, the connection
+//! which only slows a client that reads too. If the client takes nothing for 20 seconds, the connection
 //! discards the commands that it has not started, and ends with an error reply.
 //!
 //! # Closing
@@ -75,7 +75,7 @@ const INPUT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Replaces both limits until the client has authenticated.
 const UNAUTHENTICATED_BYTES_MAX: usize = 64 * 1024;
 /// How long a client may take no reply while both limits are reached.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const STALLED: &str = "ERR the pipeline exceeds the limit of 8 MiB of unread replies and 16 MiB of commands, \
                        so this command and all later ones were not run: read replies while sending, or send \
                        shorter pipelines";
@@ -108,8 +108,14 @@ pub struct RedisServer {
 
 impl RedisServer {
     /// Creates a server that runs commands on `gateway`, for the users that `access` admits.
-    pub fn new(gateway: &Gateway, access: Access, info: NodeInfo) -> Self {
-        Self { server: Server::new(Executor::new(gateway.clone()), access, info) }
+    /// `serving_check` returns why the node cannot serve, if so, and is called for every `PING`.
+    pub fn new(
+        gateway: &Gateway,
+        access: Access,
+        info: NodeInfo,
+        serving_check: impl Fn() -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        Self { server: Server::new(Executor::new(gateway.clone()), access, info, Box::new(serving_check)) }
     }
 
     /// Returns the counts of commands and connections.
@@ -117,7 +123,7 @@ impl RedisServer {
         self.server.metrics.clone()
     }
 
-    /// Returns the start of `key` in `database`, or `None` if the key does not exist.
+    /// Returns the start of the collection `key` in `database`, or `None` if there is none.
     ///
     /// # Errors
     /// Fails if the key is invalid, if the caller may not read it, or if its shard is unavailable.
@@ -158,7 +164,7 @@ impl RedisServer {
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let state = ConnectionState::new(&self.server, quota, None, None);
-            self.serve_connection(&mut stream, state, stop).await;
+            self.serve_connection(&mut stream, state, stop.child_token()).await;
         })
     }
 
@@ -169,6 +175,7 @@ impl RedisServer {
         self.serve_connection(&mut socket, state, stop).await;
     }
 
+    /// Serves one connection, which has `stop` to itself.
     async fn serve_connection(
         &self,
         socket: &mut impl Socket,
@@ -180,6 +187,7 @@ impl RedisServer {
         let quota = state.call().quota;
         let executor = state.executor().clone();
         let killed = state.killed();
+        let _ended = state.stop.insert(stop.clone()).clone().drop_guard();
         match quota.fence().age() {
             Some(age) if age < LOAD_BALANCER_DELAY => sleep(FENCED_CLOSE_DELAY).await,
             Some(_) => {

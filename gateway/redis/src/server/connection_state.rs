@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::multi::Transaction;
 use super::pubsub;
+use super::role::Purpose;
 use super::{ClientRecord, Server};
 use crate::commands::script::Scripts;
 use crate::execution::executor::Executor;
@@ -24,6 +25,9 @@ pub(crate) struct ConnectionState {
     pub transaction: Transaction,
     /// The error reply to a user who had its share of the connections already.
     pub refusal: Option<String>,
+    pub purpose: Purpose,
+    /// Makes the connection close after the replies to the commands that it has started.
+    pub stop: Option<CancellationToken>,
     server: Arc<Server>,
     record: Arc<ClientRecord>,
     /// Until the connection has logged in, the caller is one who passes no check.
@@ -45,6 +49,8 @@ impl ConnectionState {
         let mut state = Self {
             transaction: Transaction::default(),
             refusal: None,
+            purpose: Purpose::default(),
+            stop: None,
             server: server.clone(),
             record: server.clients.add(&*server.executor.gateway().env().random, quota.address(), local),
             call: Call {

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::connection_state::ConnectionState;
 use super::multi::{self, Exec};
-use super::pubsub;
+use super::{pubsub, role};
 use crate::commands::table::{Command, Flags, Handler, Keys, Request};
 use crate::execution::batch::{Action, AtomicBatch, BatchOutcome};
 use crate::execution::blocking;
@@ -73,6 +73,7 @@ fn admit_request(state: &mut ConnectionState, request: Request) -> Result<Step, 
     if !flags.contains(Flags::NO_AUTH) && !state.is_authenticated() {
         return Err(Value::error("NOAUTH Authentication required."));
     }
+    state.purpose.observe(name);
     let is_in_transaction = state.transaction.queued().is_some();
     if is_in_transaction && flags.contains(Flags::NO_MULTI) {
         return Err(Value::error("ERR Command not allowed inside a transaction"));
@@ -98,6 +99,8 @@ fn admit_request(state: &mut ConnectionState, request: Request) -> Result<Step, 
         _ if blocking::may_block(&request) => Step::Barrier(request),
         // The clock must be read after the earlier commands have taken effect.
         (_, "time") => Step::Barrier(request),
+        // The error of a barrier closes the connection, so that a load balancer can move the client.
+        (_, "ping") if role::ping_error(state).is_some() => Step::Barrier(request),
         (Handler::Data(handler), _) if matches!(keys, Keys::None) && !flags.contains(Flags::PUBSUB) => {
             Step::Reply(run_without_keys(state, handler, &request.args))
         }
@@ -130,7 +133,10 @@ pub(crate) async fn run(state: &mut ConnectionState, request: Request) -> Result
     match request.command.handler {
         Handler::Stateful(handler) => Ok(handler(state, &request.args)),
         Handler::Async(handler) => handler(state, &request.args).await,
-        Handler::Data(handler) => Ok(run_without_keys(state, handler, &request.args)),
+        Handler::Data(handler) => {
+            let error = (request.command.name == "ping").then(|| role::ping_error(state)).flatten();
+            Ok(error.unwrap_or_else(|| run_without_keys(state, handler, &request.args)))
+        }
         Handler::Script(_) | Handler::Subcommands(_) => {
             unreachable!("{} is no barrier", request.command.name)
         }

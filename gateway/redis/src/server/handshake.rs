@@ -4,7 +4,7 @@ use bytes::Bytes;
 use flotilla_server::auth::{Login, is_denial};
 
 use super::client::parse_name;
-use super::{DEFAULT_USER, REDIS_VERSION, answer, is, map, number, quote};
+use super::{DEFAULT_USER, REDIS_VERSION, answer, is, map, number, quote, role};
 use crate::commands::table::{Command, Flags, Handler};
 use crate::overlay::{Overlay, Stop};
 use crate::resp::error;
@@ -120,8 +120,8 @@ fn hello(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Value> {
         ("version", Value::bulk(REDIS_VERSION)),
         ("proto", number(protocol_number(protocol))),
         ("id", number(state.record().id)),
-        ("mode", Value::bulk("standalone")),
-        ("role", Value::bulk("master")),
+        ("mode", Value::bulk(state.purpose.mode())),
+        ("role", Value::bulk(role::hello_role(state))),
         ("modules", Value::Array(Vec::new())),
     ]))
 }

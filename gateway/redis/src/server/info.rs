@@ -13,7 +13,7 @@ use flotilla_resources::platform;
 use tokio::time::Instant;
 
 use super::keyspace::{EXAMINED_KEYS_MAX, count_databases};
-use super::{REDIS_VERSION, Server, answer, is, is_flush_mode};
+use super::{REDIS_VERSION, Server, answer, cluster, is, is_flush_mode, role};
 use crate::commands::table::{Access, Command, Flags, Handler, Keys};
 use crate::overlay::{Overlay, Stop};
 use crate::resp::error::{self, OutcomeUnknown};
@@ -51,9 +51,9 @@ async fn info(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Outc
     let names = |section: &str| args[1..].iter().any(|arg| is(arg, section));
     let wants_all = names("all") || names("everything");
     let wants_default = wants_all || args.len() == 1 || names("default");
-    let server = state.server();
     let mut sections: Vec<(&str, String)> =
         local_sections(state).into_iter().map(|(title, fields)| (title, field_lines(&fields))).collect();
+    let server = state.server();
     sections.push(("Errorstats", error_lines(server)));
     sections.retain(|(title, _)| wants_default || names(title));
     if wants_all || names("commandstats") {
@@ -152,8 +152,10 @@ pub(super) fn field_lines(fields: &[(impl Display, String)]) -> String {
     })
 }
 
-fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static str, String)>)> {
+fn local_sections(state: &mut ConnectionState) -> Vec<(&'static str, Vec<(&'static str, String)>)> {
+    let mut replication = role::info_fields(state);
     let server = state.server();
+    replication.push(("flotilla_write_quorum", quorum(server).to_string()));
     let uptime = server.started.elapsed().as_secs();
     let (scripts, script_bytes) = server.scripts.cached();
     let fixed = |name, value: &str| (name, value.to_owned());
@@ -163,8 +165,7 @@ fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static s
         fixed("flotilla_version", server.info.version),
         ("flotilla_cluster_id", server.gateway().cluster().to_string()),
         ("flotilla_node", server.info.node.to_string()),
-        // A library that reads `cluster` here refuses commands on several slots without sending them.
-        fixed("redis_mode", "standalone"),
+        fixed("redis_mode", state.purpose.mode()),
         ("os", format!("{OS} {ARCH}")),
         ("arch_bits", usize::BITS.to_string()),
         ("tcp_port", state.record().local.map_or(0, |address| address.port()).to_string()),
@@ -210,8 +211,8 @@ fn local_sections(state: &ConnectionState) -> Vec<(&'static str, Vec<(&'static s
         ("Memory", [memory_fields(), memory].concat()),
         ("Persistence", persistence),
         ("Stats", statistics),
-        ("Replication", vec![fixed("role", "master"), ("flotilla_write_quorum", quorum(server).to_string())]),
-        ("Cluster", vec![fixed("cluster_enabled", "1")]),
+        ("Replication", replication),
+        ("Cluster", vec![("cluster_enabled", u8::from(cluster::is_enabled(state)).to_string())]),
     ]
 }
 

@@ -22,6 +22,7 @@ mod peer_service;
 mod pipeline;
 pub(super) mod preview;
 mod pubsub;
+mod role;
 mod scan;
 mod script;
 pub(super) mod sentinel;
@@ -57,6 +58,7 @@ pub(super) const TABLES: &[&[Command]] = &[
     keyspace::COMMANDS,
     multi::COMMANDS,
     pubsub::COMMANDS,
+    role::COMMANDS,
     scan::COMMANDS,
     script::COMMANDS,
     sentinel::COMMANDS,
@@ -78,6 +80,9 @@ pub struct NodeInfo {
     pub fsyncs: bool,
 }
 
+/// Returns why the node cannot serve, or `None` if it can.
+type ServingCheck = Box<dyn Fn() -> Option<String> + Send + Sync>;
+
 /// The state that all Redis connections of a node share. None of it is replicated or stored.
 pub(super) struct Server {
     pub executor: Executor,
@@ -86,6 +91,7 @@ pub(super) struct Server {
     pub clients: client::Clients,
     pub metrics: Arc<RedisMetrics>,
     info: NodeInfo,
+    serving_check: ServingCheck,
     started: Instant,
     /// When `INFO` may try again to count the keys, after it has failed to.
     counts_keys_from: Mutex<Instant>,
@@ -97,7 +103,7 @@ pub(super) struct Server {
 
 impl Server {
     /// Creates the state of a node that has no connections yet.
-    pub fn new(executor: Executor, access: Access, info: NodeInfo) -> Arc<Self> {
+    fn new(executor: Executor, access: Access, info: NodeInfo, serving_check: ServingCheck) -> Arc<Self> {
         Arc::new_cyclic(|server| Self {
             scripts: Scripts::new(executor.gateway().env()),
             executor,
@@ -105,6 +111,7 @@ impl Server {
             clients: client::Clients::default(),
             metrics: Arc::new(RedisMetrics::new(server.clone())),
             info,
+            serving_check,
             started: Instant::now(),
             counts_keys_from: Mutex::new(Instant::now()),
             settings: config::Settings::default(),
@@ -112,6 +119,10 @@ impl Server {
             leaders: cluster::LeaderCache::default(),
             sentinel: sentinel::Sentinel::default(),
         })
+    }
+
+    fn not_serving_reason(&self) -> Option<String> {
+        (self.serving_check)()
     }
 
     fn gateway(&self) -> &Gateway {

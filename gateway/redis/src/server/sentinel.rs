@@ -1,8 +1,10 @@
-//! `SENTINEL` and `ROLE`: every node is a sentinel, and names a node as the primary of any service.
+//! `SENTINEL`: every node is a sentinel, and names a node as the primary of any service.
 //!
 //! The primary depends on the name of the service, by the rendezvous hashing of [`Layout`]. Unlike that of a
 //! cluster client, it does not depend on who leads the groups. So it stays the same during elections, and an
 //! isolated node names the same one as the others. It is only advice, because every node serves every key.
+//!
+//! It lists no replicas. Clients check the `ROLE` of those, and every node that serves is a primary.
 //!
 //! Clients wait as little as 100 ms for a sentinel, which is too short to find a node silent. The answers
 //! therefore come from the latest probe of [`monitor`].
@@ -19,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Layout, LedGroups, Node};
-use super::{Server, map, number};
+use super::{Server, map};
 use crate::commands::publish::SWITCH_CHANNEL;
 use crate::commands::table::{Command, Flags, Handler};
 use crate::resp::error::{self, OutcomeUnknown};
@@ -37,10 +39,8 @@ const NODES_PER_INTERVAL: usize = 32;
 /// The delay of the second probe that a node must miss to count as down.
 const CONFIRMATION_DELAY: Duration = Duration::from_millis(200);
 
-pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("role", 1, Handler::Stateful(role)).flags(Flags::NOSCRIPT.union(Flags::FAST)),
-    Command::new("sentinel", -2, Handler::Subcommands(SUBCOMMANDS)).flags(Flags::NOSCRIPT),
-];
+pub(crate) const COMMANDS: &[Command] =
+    &[Command::new("sentinel", -2, Handler::Subcommands(SUBCOMMANDS)).flags(Flags::NOSCRIPT)];
 
 // A transaction holds all of its replies at once, and these grow with the cluster.
 const FLAGS: Flags = Flags::NOSCRIPT.union(Flags::NO_MULTI);
@@ -185,40 +185,32 @@ fn master(layout: &Layout, service: &Bytes) -> Value {
         ("port", text(primary.port)),
         ("runid", Value::bulk(primary.id.clone())),
         ("flags", Value::bulk("master")),
-        ("num-slaves", text(layout.nodes.len() - 1)),
+        ("num-slaves", text(0)),
         ("num-other-sentinels", text(layout.nodes.len() - 1)),
         ("quorum", text(layout.nodes.len() / 2 + 1)),
     ])
 }
 
-fn replicas(layout: &Layout, service: &Bytes) -> Value {
-    let primary = layout.primary_of(service);
-    let others = layout.nodes.iter().filter(|node| node.id != primary.id);
-    Value::Array(others.map(|node| describe(node, "slave")).collect())
+fn replicas(_: &Layout, _: &Bytes) -> Value {
+    Value::Array(Vec::new())
 }
 
 fn sentinels(layout: &Layout, _: &Bytes) -> Value {
     let others = layout.nodes.iter().filter(|node| !node.is_own);
-    Value::Array(others.map(|node| describe(node, "sentinel")).collect())
+    Value::Array(others.map(describe).collect())
 }
 
-fn describe(node: &Node, role: &str) -> Value {
-    let health = if node.is_usable { "" } else { "s_down," };
+fn describe(node: &Node) -> Value {
     map([
         ("name", Value::bulk(format!("{}:{}", node.host, node.port))),
         ("ip", Value::bulk(node.host.clone())),
         ("port", text(node.port)),
         ("runid", Value::bulk(node.id.clone())),
-        ("flags", Value::bulk(format!("{health}{role}"))),
+        ("flags", Value::bulk(if node.is_usable { "sentinel" } else { "s_down,sentinel" })),
     ])
 }
 
 /// Returns `number` as a string, which is how a sentinel sends it.
 fn text(number: impl std::fmt::Display) -> Value {
     Value::bulk(number.to_string())
-}
-
-/// Answers `ROLE`. Every node takes writes, so a client may stay on a node that is no longer named.
-fn role(_: &mut ConnectionState, _: &[Bytes]) -> Value {
-    Value::Array(vec![Value::bulk("master"), number(0), Value::Array(Vec::new())])
 }

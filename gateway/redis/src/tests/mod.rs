@@ -9,6 +9,7 @@ mod hashes_sets_lists;
 mod large;
 mod paging;
 mod pubsub;
+mod role;
 mod sentinel;
 mod sorted_sets;
 mod speculation;
@@ -121,7 +122,7 @@ fn gateway_of(env: &Environment, node: NodeId, registry: Registry, config: Shard
 
 /// Returns a server without access control.
 fn server_on(gateway: &Gateway) -> RedisServer {
-    RedisServer::new(gateway, Access::new(Enforcement::Off), INFO)
+    RedisServer::new(gateway, Access::new(Enforcement::Off), INFO, || None)
 }
 
 /// Returns the client's end of a new connection, which buffers `bytes` in each direction.

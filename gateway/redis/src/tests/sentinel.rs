@@ -66,7 +66,7 @@ impl Node {
         let env = Environment { network, ..Environment::real() };
         let gateway = gateway_of(&env, NodeId(own), registry, config);
         let info = NodeInfo { node: NodeId(own), ..INFO };
-        let server = RedisServer::new(&gateway, Access::new(Enforcement::Off), info);
+        let server = RedisServer::new(&gateway, Access::new(Enforcement::Off), info, || None);
         let closes = Arc::<AtomicU64>::default();
         let state = server.server.clone();
         let counter = closes.clone();
@@ -122,7 +122,7 @@ async fn all_nodes_send_clients_away_from_an_isolated_one_which_closes_its_conne
     let during = primaries_after(3.0, &nodes).await;
     assert_eq!(count(&during, 1), 0);
     assert!(before.iter().zip(&during).all(|(old, new)| old == new || old == "[redis 1]"));
-    assert_eq!(nodes[1].ask("replicas mymaster").await.matches("s_down,slave").count(), 1);
+    assert_eq!(nodes[1].ask("sentinels mymaster").await.matches("s_down,sentinel").count(), 1);
     assert_eq!(closes(), [0, 0, 0]);
     assert_eq!(primaries_after(12.0, &nodes).await, during);
     assert_eq!(closes(), [1, 0, 0]);

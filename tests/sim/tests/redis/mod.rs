@@ -5,6 +5,7 @@ use flotilla_sim::runner::SeedSummary;
 mod blocking;
 mod failover;
 mod forwarding;
+mod health;
 mod keep_alive;
 pub mod keyspace;
 mod listing;

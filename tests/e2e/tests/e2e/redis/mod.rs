@@ -70,8 +70,9 @@ impl LeavingClients {
         Self(child)
     }
 
-    /// Starts Sentinel clients of redis-py, ioredis and Sidekiq, which use the first of three `nodes`.
+    /// Starts Sentinel clients of redis-py, ioredis, Predis and Sidekiq, on the first of three `nodes`.
     async fn with_sentinels(nodes: &[String]) -> Self {
+        tools::system("php");
         tools::system("sidekiq");
         let node = tools::pinned("node").display().to_string();
         let arguments = [&["-B".to_owned(), file("applications/sentinel.py"), node], nodes].concat();

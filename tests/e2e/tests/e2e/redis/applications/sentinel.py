@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import json
 import os
+import subprocess
 import sys
 import time
 
@@ -48,7 +49,14 @@ def pass_job(client, number, primary):
     assert {it["laddr"] for it in clients} == {address}, (address, clients)
 
 
-while len(sentinel(NODES, "mymaster").discover_slaves("mymaster")) < 2:
+def use_replicas(nodes, service):
+    """Reads with the clients that prefer a replica."""
+    before = int(sentinel(nodes, service).slave_for(service).get("predis") or 0)
+    subprocess.run(["php", "sentinel.php", service, *sys.argv[2:]], cwd=os.path.dirname(__file__), check=True)
+    assert int(sentinel(nodes, service).slave_for(service).get("predis")) == before + 1
+
+
+while any(len(redis.Redis(*node).sentinel_sentinels("mymaster", True)) < 2 for node in NODES):
     time.sleep(0.1)
 service = next(it for it in map("service{}".format, itertools.count()) if wait_for_primary(NODES, it) == NODES[0])
 os.environ["SENTINELS"] = json.dumps([{"host": host, "port": port} for host, port in NODES])
@@ -58,6 +66,7 @@ client = sentinel(NODES, service).master_for(service, db=DATABASE)
 events = redis.Redis(*NODES[1]).pubsub(ignore_subscribe_messages=True)
 events.subscribe("+switch-master")
 pass_job(client, 1, NODES[0])
+use_replicas(NODES, service)
 print("ready", flush=True)
 
 sys.stdin.read()
@@ -65,3 +74,4 @@ primary = wait_for_primary(NODES[1:], service)
 switch = " ".join(map(str, [service, *NODES[0], *primary])).encode()
 assert any(event["data"] == switch for event in events.listen())
 pass_job(client, 2, primary)
+use_replicas(NODES[1:], service)
