@@ -470,6 +470,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaStandbyBehind", severity="warning"}', value: 1}
 
+  - name: a promoted standby is reported by its source
+    interval: 1m
+    input_series:
+      - {series: 'up{job="flotilla", instance="a"}', values: '1x600'}
+      - {series: 'flotilla_backup_standby_promoted{job="flotilla", instance="a"}', values: '0 0 1x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 2m, exp_samples: []}
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="FlotillaStandbyPromoted", severity="critical"}', value: 1}
+
   - name: a clock that is ahead or behind is reported
     interval: 1m
     input_series:

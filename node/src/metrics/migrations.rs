@@ -149,6 +149,11 @@ fn encode_backups(
         time(&|backups| Some(backups.chain.as_ref()?.age_ms(now_ms))),
     )?;
     page.gauges(
+        "flotilla_backup_standby_promoted",
+        "1 if a standby of this cluster was promoted without a cutover, until an operator dismisses that.",
+        number(&|backups| backups.open_promotion().map(|_| 1)),
+    )?;
+    page.gauges(
         "flotilla_backup_overdue_seconds",
         "Time by which the scheduled backup is overdue, or since the schedule was lost. Otherwise 0.",
         time(&|backups| match backups.unscheduled_since_ms {

@@ -67,6 +67,8 @@ kinds! {
     ReplicaReverted "replica_reverted" Critical false;
     /// A cutover to a standby has fenced the cluster. This is only a warning while it is being prepared.
     Cutover "cutover" Critical false;
+    /// A standby was promoted without a cutover, so this cluster and that one may both accept writes.
+    StandbyPromoted "standby_promoted" Critical false;
     /// Groups are read-only. This is only a warning while a backup needs it.
     Frozen "frozen" Critical false;
     /// A restore blocks all requests. This is only a warning for a standby that is merely far behind.
@@ -131,6 +133,8 @@ kinds! {
     CertificateExpiring "certificate_expiring" Warning true;
     /// A node cannot use a file that it will need, or the nodes differ in a setting that must be the same.
     Misconfigured "misconfigured" Warning true;
+    /// The bucket forbids the deletion of expired backups, which may be on purpose.
+    DeletionForbidden "deletion_forbidden" Warning true;
     /// A user holds nearly all of its share of a resource. Other users are still served.
     ShareExhausted "share_exhausted" Warning true;
     /// A group has been refusing writes at one of its limits for several seconds.
