@@ -39,8 +39,12 @@ impl GlobalArgs {
     /// Returns a usage error if the flags do not fit together or a file cannot be used.
     pub fn load_credentials(&mut self) -> Result<()> {
         let CredentialFlags { ca_cert, client_cert, client_key, user_token } = &mut self.credential_flags;
-        // The token is parsed here, because clap would print an invalid one.
-        let token = user_token.take().map(|token| token.parse::<Token>()).transpose();
+        // The token is parsed here, because clap would print an invalid one. `$(cat FILE)` keeps a
+        // byte order mark and a carriage return.
+        let parse = |token: String| {
+            token.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).parse::<Token>()
+        };
+        let token = user_token.take().map(parse).transpose();
         let token = token.map_err(|error| exit::usage_error(format!("--token: {error}")))?;
         let identity = match (client_cert.as_deref(), client_key.as_deref()) {
             _ if token.is_some() => None,

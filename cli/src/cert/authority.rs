@@ -10,19 +10,22 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use flotilla_env::tls::{BACKDATING, CA_FILE, Subject, new_serial};
+use flotilla_env::tls::{BACKDATING, CA_FILE, Subject, new_serial, pem};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, SerialNumber,
+    KeyPair, KeyUsagePurpose, PublicKeyData, SerialNumber,
 };
+use rustls::pki_types::CertificateDer;
 use time::OffsetDateTime;
-use x509_parser::pem::parse_x509_pem;
+use x509_parser::parse_x509_certificate;
 
+use super::ca_key::CaKey;
 use crate::exit;
 use crate::output::{self, Existing};
 
 const KEY_MODE: u32 = 0o600;
 const CERT_MODE: u32 = 0o644;
+const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const PEM_END: &str = "-----END CERTIFICATE-----";
 
 /// A directory of certificates, and the place of its CA key. The methods that write return the files written.
@@ -34,10 +37,12 @@ pub struct CertsDir {
 /// The CA that signs new certificates.
 struct CurrentCa {
     pem: String,
+    der: CertificateDer<'static>,
     name: String,
     serial: String,
     not_after: OffsetDateTime,
-    key: KeyPair,
+    key: CaKey,
+    key_pem: String,
 }
 
 impl CertsDir {
@@ -78,12 +83,12 @@ impl CertsDir {
     /// Adds a new current CA to the bundle. The previous key is kept under another name.
     pub fn rotate_ca(&self, lifetime: Duration) -> Result<Vec<PathBuf>> {
         let previous = self.current_ca()?;
-        let bundle = read(&self.ca_cert())?;
+        let bundle = pem::read(&self.ca_cert())?;
         let (cert, key) = new_ca(lifetime)?;
         let kept = self.ca_key.with_added_extension(&previous.serial);
         // After an interruption at any point, the key belongs to a CA in the bundle.
-        if fs::read_to_string(&kept).ok() != Some(previous.key.serialize_pem()) {
-            write(&kept, &previous.key.serialize_pem(), KEY_MODE, Existing::Keep)?;
+        if fs::read_to_string(&kept).ok().as_ref() != Some(&previous.key_pem) {
+            write(&kept, &previous.key_pem, KEY_MODE, Existing::Keep)?;
         }
         write(&self.ca_cert(), &format!("{cert}{bundle}"), CERT_MODE, Existing::Replace)?;
         write(&self.ca_key, &key, KEY_MODE, Existing::Replace)?;
@@ -131,7 +136,7 @@ impl CertsDir {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         let key = KeyPair::generate()?;
-        let cert = params.signed_by(&key, &Issuer::from_ca_cert_pem(&ca.pem, ca.key)?)?;
+        let cert = params.signed_by(&key, &Issuer::from_ca_cert_der(&ca.der, ca.key)?)?;
         write(&key_path, &key.serialize_pem(), KEY_MODE, existing)?;
         write(&cert_path, &cert.pem(), CERT_MODE, existing)?;
         Ok(files)
@@ -140,25 +145,22 @@ impl CertsDir {
     fn current_ca(&self) -> Result<CurrentCa> {
         let bundle_path = self.ca_cert();
         let key_path = self.ca_key.display();
-        let bundle = read(&bundle_path).context("there is no usable CA; see `flotilla cert create-ca`")?;
-        let key = read(&self.ca_key).context("signing needs the CA's key; pass it as --ca-key")?;
-        let key = KeyPair::from_pem(&key).map_err(|_| {
-            exit::failure(format!("{key_path} is not an unencrypted PKCS #8 key in PEM format"))
-        })?;
-        for block in bundle.split_inclusive(PEM_END) {
-            let pem = format!("{}\n", block.trim());
-            let Ok((_, parsed)) = parse_x509_pem(pem.as_bytes()) else { continue };
-            let Ok(ca) = parsed.parse_x509() else { continue };
-            if *ca.public_key().subject_public_key.data == *key.public_key_raw() {
+        let bundle =
+            pem::read(&bundle_path).context("there is no usable CA; see `flotilla cert create-ca`")?;
+        let key_pem = pem::read(&self.ca_key).context("signing needs the CA's key; pass it as --ca-key")?;
+        let key =
+            CaKey::parse(&key_pem).map_err(|it| exit::failure(format!("cannot use {key_path}: {it}")))?;
+        pem::certificates(&bundle)
+            .map_err(|problem| exit::failure(format!("cannot use {}: {problem}", bundle_path.display())))?;
+        for part in bundle.split_inclusive(PEM_END) {
+            let Some(der) = pem::certificates(part).unwrap_or_default().pop() else { continue };
+            let (_, ca) = parse_x509_certificate(&der)?;
+            if *ca.public_key().subject_public_key.data == *key.der_bytes() {
                 let name = ca.subject().to_string();
                 let serial = ca.tbs_certificate.serial.to_str_radix(16);
-                return Ok(CurrentCa {
-                    pem,
-                    name,
-                    serial,
-                    not_after: ca.validity().not_after.to_datetime(),
-                    key,
-                });
+                let not_after = ca.validity().not_after.to_datetime();
+                let pem = format!("{}\n", &part[part.rfind(PEM_BEGIN).unwrap_or(0)..]);
+                return Ok(CurrentCa { pem, der: der.clone(), name, serial, not_after, key, key_pem });
             }
         }
         Err(exit::failure(format!("{key_path} is not the key of any CA in {}", bundle_path.display())))
@@ -192,10 +194,6 @@ fn ensure_absent(files: &[PathBuf], advice: &str) -> Result<()> {
         Some(file) => Err(exit::failure(format!("{} already exists; {advice}", file.display()))),
         None => Ok(()),
     }
-}
-
-fn read(path: &Path) -> Result<String> {
-    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Writes a file atomically and durably. It never has more permissions than `mode`, whatever the umask is.

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
-use flotilla_env::tls::Certificate;
+use flotilla_env::tls::{Certificate, pem};
 use serde::Serialize;
 use x509_parser::extensions::GeneralName;
-use x509_parser::pem::Pem;
+use x509_parser::parse_x509_certificate;
 
 use super::CertsDir;
 use crate::table::{self, table};
@@ -36,20 +36,15 @@ pub fn read(dir: &CertsDir) -> Result<Vec<Listed>> {
     let mut listed = Vec::new();
     for name in names {
         let path = dir.path().join(&name);
-        let context = || format!("cannot read {}", path.display());
-        let bytes = std::fs::read(&path).with_context(context)?;
-        for pem in Pem::iter_from_buffer(&bytes) {
-            let pem = pem.with_context(context)?;
-            if pem.label == "CERTIFICATE" {
-                listed.push(describe(&name, &pem).with_context(context)?);
-            }
+        for der in pem::read_certificates(&path)? {
+            listed.push(describe(&name, &der).with_context(|| format!("cannot read {}", path.display()))?);
         }
     }
     Ok(listed)
 }
 
-fn describe(file: &str, pem: &Pem) -> Result<Listed> {
-    let x509 = pem.parse_x509()?;
+fn describe(file: &str, der: &[u8]) -> Result<Listed> {
+    let (_, x509) = parse_x509_certificate(der)?;
     let host = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => {
@@ -59,7 +54,7 @@ fn describe(file: &str, pem: &Pem) -> Result<Listed> {
         _ => None,
     };
     let names = x509.subject_alternative_name()?.map_or(&[][..], |names| &names.value.general_names);
-    let subject = match Certificate::from_der(&pem.contents) {
+    let subject = match Certificate::from_der(der) {
         Ok(certificate) if !x509.is_ca() => certificate.subject.to_string(),
         _ => x509.subject().to_string(),
     };

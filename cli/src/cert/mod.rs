@@ -1,6 +1,7 @@
 //! `flotilla cert`: creates a CA and the certificates of nodes and users. It needs no running cluster.
 
 mod authority;
+mod ca_key;
 mod list;
 mod revocation;
 
@@ -8,12 +9,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
-use flotilla_env::tls::{Certificate, Subject};
+use flotilla_env::tls::{Certificate, Subject, pem};
 use flotilla_env::{Clock, SystemClock};
 use flotilla_proto::ctrl_v1::access::{ROOT, check_user_name};
 use flotilla_proto::duration::format_time;
 use serde_json::json;
-use x509_parser::pem::parse_x509_pem;
 
 use crate::output::Existing;
 use crate::{GlobalArgs, duration, exit, output};
@@ -124,8 +124,8 @@ fn parse_user(name: &str) -> Result<String, String> {
 
 /// Issues a certificate, and names the one that it replaces, whose serial number is recorded nowhere else.
 fn issue(dir: &CertsDir, subject: &Subject, hosts: &[String], options: &IssueArgs) -> Result<Vec<PathBuf>> {
-    let pem = std::fs::read(dir.files_of(subject).0).unwrap_or_default();
-    let old = parse_x509_pem(&pem).ok().and_then(|(_, pem)| Certificate::from_der(&pem.contents).ok());
+    let old = pem::read_certificates(&dir.files_of(subject).0).ok();
+    let old = old.and_then(|chain| Certificate::from_der(&chain[0]).ok());
     let files = dir.issue(subject, hosts, options.lifetime, options.existing())?;
     if let Some(old) = old.filter(|old| old.not_after_ms > SystemClock.now_ms()) {
         output::stderr_line(format_args!(

@@ -1,8 +1,9 @@
 //! Catches serial numbers whose revocation would have no effect.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
+use flotilla_env::tls::pem;
 use flotilla_proto::ctrl_v1::access::normalize_serial;
-use x509_parser::pem::Pem;
+use x509_parser::parse_x509_certificate;
 
 use crate::{GlobalArgs, exit, output};
 
@@ -15,10 +16,9 @@ pub fn check_revocation(global: &GlobalArgs, serial: &str) -> Result<()> {
     // The controller refuses a malformed number.
     let Some(serial) = normalize_serial(serial) else { return Ok(()) };
     if let Some(path) = &global.credential_flags.ca_cert {
-        let bundle = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-        let has_serial =
-            |pem: Pem| pem.parse_x509().is_ok_and(|ca| ca.tbs_certificate.serial.to_str_radix(16) == serial);
-        if Pem::iter_from_buffer(&bundle).map_while(Result::ok).any(has_serial) {
+        let bundle = pem::read_certificates(path)?;
+        let mut cas = bundle.iter().filter_map(|der| parse_x509_certificate(der).ok());
+        if cas.any(|(_, ca)| ca.tbs_certificate.serial.to_str_radix(16) == serial) {
             return Err(exit::usage_error(format!(
                 "{serial} is the serial number of a CA in {}, and a CA cannot be revoked; replace it with \
                  `flotilla cert rotate-ca`",

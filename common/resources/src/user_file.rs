@@ -42,7 +42,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 /// Replaces a leading `~` by the home directory, which a shell does not do in a file, in quotes or after `=`.
 ///
 /// # Errors
-/// Fails if `path` starts with `~NAME/`, or with `~` while the home directory is unknown.
+/// Fails if `path` starts with `~NAME/` or `$NAME/`, or with `~` while the home directory is unknown.
 pub fn expand_home(path: &Path) -> io::Result<PathBuf> {
     let invalid = |problem| io::Error::new(ErrorKind::InvalidInput, problem);
     match path.strip_prefix("~") {
@@ -50,8 +50,8 @@ pub fn expand_home(path: &Path) -> io::Result<PathBuf> {
             .filter(|home| home.is_absolute())
             .map(|home| home.components().chain(rest.components()).collect())
             .ok_or_else(|| invalid("~ has no meaning without a home directory; write the full path")),
-        Err(_) if path.as_os_str().as_encoded_bytes().starts_with(b"~") && path.iter().count() > 1 => {
-            Err(invalid("only a shell knows the home directory in ~NAME; write the full path"))
+        Err(_) if path.to_string_lossy().starts_with(['~', '$']) && path.iter().count() > 1 => {
+            Err(invalid("only a shell expands ~NAME or $NAME; write the full path, or start it with ./"))
         }
         Err(_) => Ok(path.to_owned()),
     }
@@ -83,7 +83,7 @@ mod tests {
         let home = std::env::home_dir().unwrap();
         assert_eq!(expand("~/a/b"), Some(home.join("a/b")));
         assert_eq!(expand("~"), Some(home));
-        assert_eq!(expand("~ada/a"), None);
+        assert_eq!([expand("~ada/a"), expand("$HOME/a")], [None, None]);
         for path in ["./~/a", "/a/~", "~lock.tsv", "-", ""] {
             assert_eq!(expand(path), Some(PathBuf::from(path)));
         }

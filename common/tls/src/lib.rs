@@ -19,11 +19,11 @@ mod accept;
 mod certificate;
 mod dial;
 mod failure;
+pub mod pem;
 mod signature;
 mod stream;
 
 use std::collections::BTreeSet;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -34,8 +34,7 @@ use rustls::RootCertStore;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
@@ -45,7 +44,9 @@ pub use self::accept::{Accepted, ClientAuth};
 use self::certificate::IssuerExpiry;
 pub use self::certificate::{BACKDATING, Certificate, Subject, new_serial};
 pub use self::dial::Dialer;
-pub use self::failure::{HandshakeFailure, is_tls_failure, mentions_tls_failure, warn};
+pub use self::failure::{
+    HandshakeFailure, explain_foreign_certificate, is_tls_failure, mentions_tls_failure, warn,
+};
 pub use self::stream::{Socket, buffered};
 
 /// The name of the CA bundle in a certificates directory.
@@ -55,8 +56,6 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// How long before its certificate expires a process starts to warn, and how often it does.
 const EXPIRY_WARNING_MS: u64 = 14 * 24 * 3_600_000;
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(3600);
-/// The most that is read of one file. A bundle of all public CAs is a quarter of this.
-const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
@@ -102,8 +101,8 @@ struct Source {
 /// The contents of the files.
 #[derive(PartialEq, Eq)]
 struct Contents {
-    ca_cert: Vec<u8>,
-    identity: Option<(Vec<u8>, Vec<u8>)>,
+    ca_cert: String,
+    identity: Option<(String, String)>,
 }
 
 /// One version of the files, parsed and checked.
@@ -289,42 +288,37 @@ impl std::fmt::Debug for Tls {
 
 impl Source {
     fn read(&self) -> Result<Contents, TlsError> {
-        let read = |path: &Path| {
-            let mut bytes = Vec::new();
-            let read =
-                std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-            read.map(|_| bytes).map_err(|error| unusable(path, error))
-        };
-        let ca_cert = read(&self.ca_cert)?;
+        let ca_cert = pem::read(&self.ca_cert)?;
         let identity = match &self.identity {
-            Some((cert, key)) => Some((read(cert)?, read(key)?)),
+            Some((cert, key)) => Some((pem::read(cert)?, pem::read(key)?)),
             None => None,
         };
         Ok(Contents { ca_cert, identity })
     }
 
     fn parse(&self, contents: Contents) -> Result<Loaded, TlsError> {
+        let describe = |error| failure::describe_own(&error, &self.ca_cert);
         let mut roots = RootCertStore::empty();
-        let trusted = parse_certificates(&self.ca_cert, &contents.ca_cert)?;
+        let trusted =
+            pem::certificates(&contents.ca_cert).map_err(|problem| unusable(&self.ca_cert, problem))?;
         for ca in &trusted {
-            roots.add(ca.clone()).map_err(|error| unusable(&self.ca_cert, error))?;
+            roots.add(ca.clone()).map_err(|error| unusable(&self.ca_cert, describe(error)))?;
         }
         let mut loaded =
             Loaded { contents, roots: Arc::new(roots), identity: None, issuers: IssuerExpiry::default() };
         if let (Some((cert_path, key_path)), Some((cert, key))) = (&self.identity, &loaded.contents.identity)
         {
-            let chain = parse_certificates(cert_path, cert)?;
+            let chain = pem::certificates(cert).map_err(|problem| unusable(cert_path, problem))?;
             let own = Certificate::from_der(&chain[0]).map_err(|problem| unusable(cert_path, problem))?;
             self.check_node(&loaded, &chain, &own).map_err(|problem| unusable(cert_path, problem))?;
             loaded.issuers = IssuerExpiry::of(&chain, &trusted);
-            // The parser's error may quote the file.
-            let key = PrivateKeyDer::from_pem_slice(key)
-                .map_err(|_| unusable(key_path, "it contains no unencrypted private key in PEM format"))?;
-            let key = CertifiedKey::from_der(chain, key, &PROVIDER).map_err(|error| match error {
+            let key = pem::signing_key(key).map_err(|problem| unusable(key_path, problem))?;
+            let key = CertifiedKey::new(chain, key);
+            key.keys_match().map_err(|error| match error {
                 rustls::Error::InconsistentKeys(_) => {
                     unusable(key_path, format!("it is not the key of {}", cert_path.display()))
                 }
-                error => unusable(key_path, error),
+                error => unusable(cert_path, describe(error)),
             })?;
             loaded.identity = Some((Arc::new(key), own));
         }
@@ -387,13 +381,6 @@ impl Loaded {
 /// Returns the Unix time in milliseconds. Like rustls, this crate uses the operating system's clock.
 fn now_ms() -> u64 {
     u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Returns the certificates in a PEM file. There is at least one.
-fn parse_certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let certificates = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok();
-    let certificates = certificates.filter(|certificates| !certificates.is_empty());
-    certificates.ok_or_else(|| unusable(path, "it is not a list of certificates in PEM format"))
 }
 
 /// Returns the name that the certificate of the server at `address` (`host:port`) must contain.

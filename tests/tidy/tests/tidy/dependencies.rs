@@ -14,8 +14,8 @@ use crate::repo::{members, read, root};
 /// tests. Any test may also use `server`, to listen as a node does, and `admin`, to probe one.
 const PRODUCT: &[(&str, &str)] = &[
     ("types", ""),
-    ("tls", ""),
     ("resources", "types"),
+    ("tls", "resources"),
     ("env", "types tls resources"),
     ("messages", "types"),
     ("shardkv", "types messages"),
