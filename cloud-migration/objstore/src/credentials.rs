@@ -8,7 +8,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use flotilla_env::tls::pem;
+use flotilla_resources::user_file;
+
 use crate::address::{Cloud, TargetAddress};
+use crate::credentials_file;
 use crate::encryption::{BACKUP_KEY_VAR, Keyring};
 use crate::error::ObjstoreError;
 
@@ -30,8 +34,10 @@ const CA_VARS: [(Cloud, &str); 3] = [
     (Cloud::Gcs, "CLOUDSDK_CORE_CUSTOM_CA_CERTS_FILE"),
     (Cloud::Azure, "REQUESTS_CA_BUNDLE"),
 ];
-/// The same for every cloud. In the environment, the TLS library reads it instead of the system's CAs.
+/// The same for every cloud. In the environment, it also replaces the system's CAs.
 const CA_FILE_VAR: &str = "SSL_CERT_FILE";
+/// The variables that name a JSON file of Google's, in ascending order of precedence.
+const GOOGLE_FILE_VARS: [&str; 2] = ["GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT"];
 
 /// The maximum size of a credentials file. A real one has only a few lines.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -126,13 +132,18 @@ impl Credentials {
         }
     }
 
+    /// Returns whether [`Self::digest`] depends on a file.
+    pub(crate) fn has_files(&self) -> bool {
+        self.origin.is_some() || GOOGLE_FILE_VARS.iter().any(|name| self.has(name))
+    }
+
     /// Returns a digest that changes with the settings, and with the key files that they name.
     pub(crate) fn digest(&self) -> blake3::Hash {
         let mut hasher = blake3::Hasher::new();
         for (name, value) in &self.settings {
             hasher.update(name.as_bytes()).update(b"=").update(value.as_bytes()).update(b"\n");
         }
-        for name in ["GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT"] {
+        for name in GOOGLE_FILE_VARS {
             hasher.update(&self.read_named_file(name).ok().flatten().unwrap_or_default());
         }
         hasher.finalize()
@@ -153,19 +164,20 @@ impl Credentials {
             let value = value.to_string_lossy().into_owned();
             let is_secret =
                 name == BACKUP_KEY_VAR || name == STORE_TOKEN_VAR || is_misspelled_backup_key(&name);
-            (is_secret || (is_relevant(&name) && !value.is_empty())).then_some((name, value))
+            // Hosts without CAs set it to a file such as /dev/null.
+            let is_void = name == CA_FILE_VAR && !std::fs::metadata(&value).is_ok_and(|file| file.len() > 0);
+            (is_secret || (is_relevant(&name) && !value.is_empty() && !is_void))
+                .then(|| expand_home(name, value))
         });
         Self { settings: settings.collect(), origin: None }
     }
 
-    /// Reads a file of `name = value` lines. The names are those of the environment variables, in any case.
-    ///
-    /// Blank lines, `#` comments and `[section]` headers are ignored, so an AWS CLI credentials file with a
-    /// single profile also works.
+    /// Reads a `.env` file or an AWS credentials file. The names are those of the environment variables, in
+    /// any case. A value may have quotes and a comment, and is otherwise literal.
     ///
     /// # Errors
     /// Returns [`ObjstoreError::Credentials`] if the file cannot be read, is accessible to other users, is
-    /// not a regular file, exceeds 64 KiB or has a malformed line.
+    /// not a regular file, exceeds 64 KiB, or has a malformed line or several profiles.
     pub fn from_file(path: &Path) -> Result<Self, ObjstoreError> {
         Self::from_file_over(path, BTreeMap::new())
     }
@@ -181,36 +193,10 @@ impl Credentials {
                 path.display()
             )));
         }
-        Self::parse(&std::fs::read_to_string(path).map_err(read_error)?).map_err(|line| {
-            credentials_error(format!(
-                "{}, line {line}: expected name = value, with a known name",
-                path.display()
-            ))
-        })
-    }
-
-    /// Parses a credentials file. The error is the 1-based number of the first malformed line.
-    fn parse(text: &str) -> Result<Self, usize> {
-        let mut settings = BTreeMap::new();
-        for (index, line) in text.lines().enumerate() {
-            let line = line.trim();
-            if line.is_empty() || line.starts_with(['#', '[']) {
-                continue;
-            }
-            let (name, value) = line.split_once('=').ok_or(index + 1)?;
-            let name = name.trim().trim_start_matches("export ").to_ascii_uppercase();
-            // A misspelled name must not turn encryption or authentication off.
-            let known = [BACKUP_KEY_VAR, STORE_TOKEN_VAR, STORE_URL_VAR, INSTANCE_PROFILE_VAR];
-            let is_ours =
-                name.contains("FLOTILLA") || name == "BACKUP_KEY" || is_misspelled_backup_key(&name);
-            if is_ours && !known.contains(&name.as_str()) {
-                return Err(index + 1);
-            }
-            let value = value.trim().trim_matches('"');
-            let is_aws_cli_name = name == "REGION" || name == "CA_BUNDLE";
-            settings.insert(if is_aws_cli_name { format!("AWS_{name}") } else { name }, value.to_owned());
-        }
-        Ok(Self { settings, origin: None })
+        let settings = credentials_file::parse(&user_file::read_text(path).map_err(read_error)?)
+            .map_err(|problem| credentials_error(format!("{}, {problem}", path.display())))?;
+        let settings = settings.into_iter().map(|(name, value)| expand_home(name, value));
+        Ok(Self { settings: settings.collect(), origin: None })
     }
 
     /// Adds or replaces one setting, after which the credentials follow no file. For tests and tools.
@@ -249,25 +235,52 @@ impl Credentials {
         };
         let mut roots = Vec::new();
         for name in CA_VARS.iter().filter(|var| var.0 == cloud).map(|var| var.1).chain([CA_FILE_VAR]) {
-            let Some(pem) = self.read_named_file(name)? else { continue };
-            let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem);
-            let bundle = reqwest::Certificate::from_pem_bundle(pem).unwrap_or_default();
-            if bundle.is_empty() {
-                return Err(credentials_error(format!(
-                    "the file of {name} must hold certificates in PEM format"
-                )));
+            let Some(path) = self.get(name).filter(|path| !path.is_empty()) else { continue };
+            let text = pem::read(Path::new(path)).map_err(|error| unreadable(name, error.problem))?;
+            let invalid = |problem: &str| {
+                credentials_error(format!(
+                    "the file of {name} must hold the certificates of CAs, but {problem}"
+                ))
+            };
+            for der in pem::certificates(&text).map_err(invalid)? {
+                roots.push(reqwest::Certificate::from_der(&der).map_err(|_| invalid("one is malformed"))?);
             }
-            roots.extend(bundle);
         }
         Ok(roots)
     }
 
     /// Reads the file whose path is in the setting `name`, if that is set.
     pub(crate) fn read_named_file(&self, name: &str) -> Result<Option<Vec<u8>>, ObjstoreError> {
-        // The error omits the path, because a secret is sometimes put in its place.
-        let read_error =
-            |error| credentials_error(format!("cannot read the file that {name} names: {error}"));
-        self.get(name).filter(|path| !path.is_empty()).map(std::fs::read).transpose().map_err(read_error)
+        let path = self.get(name).filter(|path| !path.is_empty()).map(Path::new);
+        path.map(user_file::read_bytes).transpose().map_err(|error| unreadable(name, error))
+    }
+
+    /// Returns the text of the file that the setting `name` names, if that is the key of a service account
+    /// of Google's.
+    fn service_account_key(&self, name: &str) -> Option<String> {
+        let path = self.get(name).filter(|_| GOOGLE_FILE_VARS.contains(&name))?;
+        let text = user_file::read_text(Path::new(path)).ok()?;
+        let file: serde_json::Value = serde_json::from_str(&text).ok()?;
+        file.get("private_key").map(|_| text)
+    }
+
+    /// Checks that `object_store`, which decodes nothing, can read the file that the setting `name` names.
+    fn check_plain_file(&self, name: &str, path: &str) -> Result<(), ObjstoreError> {
+        let Ok(Some(text)) = self.read_named_file(name) else { return Ok(()) };
+        let is_read_by_us = || {
+            let file: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
+            file["type"] == "external_account" || file.get("private_key").is_some()
+        };
+        // Its issuer may have replaced the file in between, but with another one in ASCII.
+        let is_marked = std::fs::read(path).is_ok_and(|raw| raw != text && !raw.is_ascii());
+        let problem = if is_marked && !is_read_by_us() {
+            "starts with a byte order mark; save it as UTF-8 without one"
+        } else if name == "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE" && text.contains(&b'\n') {
+            "has a line break, which a header cannot hold; remove it"
+        } else {
+            return Ok(());
+        };
+        Err(credentials_error(format!("the file of {name} {problem}")))
     }
 
     /// Returns the bearer token for a migration store, if one is set.
@@ -321,8 +334,13 @@ impl Credentials {
     /// other tools and are skipped.
     pub(crate) fn configure<B, K: FromStr>(&self, cloud: Cloud, builder: B, set: fn(B, K, String) -> B) -> B {
         self.settings_of(cloud).fold(builder, |builder, (name, value)| {
+            // `object_store` gets the decoded text of a key file instead of its path.
+            let (name, value) = match self.service_account_key(name) {
+                Some(text) => ("GOOGLE_SERVICE_ACCOUNT_KEY", text),
+                None => (name.as_str(), value.clone()),
+            };
             match name.to_ascii_lowercase().parse() {
-                Ok(key) => set(builder, key, value.clone()),
+                Ok(key) => set(builder, key, value),
                 Err(_) => builder,
             }
         })
@@ -355,6 +373,9 @@ impl Credentials {
                     "{name} contains an invalid character, such as a space or a line break; remove it"
                 )));
             }
+            if is_path_var(name) && !is_ca_var(name) {
+                self.check_plain_file(name, value)?;
+            }
         }
         Ok(())
     }
@@ -383,7 +404,22 @@ fn endpoint_vars(cloud: Cloud) -> &'static [&'static str] {
 }
 
 fn is_ca_var(name: &str) -> bool {
-    CA_VARS.iter().any(|var| var.1 == name)
+    name == CA_FILE_VAR || CA_VARS.iter().any(|var| var.1 == name)
+}
+
+fn is_path_var(name: &str) -> bool {
+    is_ca_var(name) || GOOGLE_FILE_VARS.contains(&name) || name.ends_with("_TOKEN_FILE")
+}
+
+/// Returns a setting with a leading `~` expanded, if it is a path.
+fn expand_home(name: String, value: String) -> (String, String) {
+    let expanded = user_file::expand_home(Path::new(&value)).ok().filter(|_| is_path_var(&name));
+    (name, expanded.map_or(value, |path| path.display().to_string()))
+}
+
+/// The error omits the path, because a secret is sometimes put in its place.
+fn unreadable(name: &str, problem: impl fmt::Display) -> ObjstoreError {
+    credentials_error(format!("cannot read the file that {name} names: {problem}"))
 }
 
 #[cfg(test)]
@@ -429,7 +465,28 @@ mod tests {
         for name in ["FLOTILLA_KEY", "FLOTILLA_BACKUP_DIRS", "OTHER_BACKUP_KEY", BACKUP_KEY_VAR] {
             assert!(!is_misspelled_backup_key(name), "{name}");
         }
-        assert_eq!(Credentials::parse("FLOTILA_BACKUP_KEY=hush").unwrap_err(), 1);
+    }
+
+    #[test]
+    fn named_file_with_a_byte_order_mark_is_decoded_or_refused_for_that_reason() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let named = |name: &str, text: &str| {
+            std::fs::write(&file, format!("\u{feff}{text}")).unwrap();
+            Credentials::default().with(name, file.path().to_str().unwrap())
+        };
+        let key = r#"{"private_key": "hush"}"#;
+        for name in GOOGLE_FILE_VARS {
+            let credentials = named(name, key);
+            credentials.validate(Cloud::Gcs).unwrap();
+            let set = |_, name: String, value| (name, value);
+            let given = credentials.configure(Cloud::Gcs, Default::default(), set);
+            assert_eq!(given, ("google_service_account_key".to_owned(), key.to_owned()));
+        }
+        let error = named("AWS_WEB_IDENTITY_TOKEN_FILE", "hush").validate(Cloud::S3).unwrap_err().to_string();
+        assert!(error.contains("byte order mark") && !error.contains("hush"), "{error}");
+        let home = std::env::home_dir().unwrap().join("a").display().to_string();
+        let expand = |name: &str| expand_home(name.to_owned(), "~/a".to_owned()).1;
+        assert_eq!([expand("AWS_CA_BUNDLE"), expand("AWS_SECRET_ACCESS_KEY")], [&home[..], "~/a"]);
     }
 
     #[test]
@@ -447,7 +504,7 @@ mod tests {
         let path = dir.path().join("credentials");
         std::fs::write(
             &path,
-            "# comment\n[default]\naws_access_key_id = key\nAWS_SECRET_ACCESS_KEY=\"hush\"\n\n",
+            "\u{feff}# comment\n[default]\naws_access_key_id = key\nAWS_SECRET_ACCESS_KEY=\"hush\"\n\n",
         )
         .unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
@@ -461,9 +518,6 @@ mod tests {
         std::fs::write(&path, "aws_access_key_id = key\nhush\n").unwrap();
         let error = Credentials::from_file(&path).unwrap_err().to_string();
         assert!(error.contains("line 2") && !error.contains("hush"), "{error}");
-        for name in ["FLOTILLA_BACKUP_KEYS", "\u{feff}FLOTILLA_BACKUP_KEY", "export\tFLOTILLA_STORE_TOKEN"] {
-            assert_eq!(Credentials::parse(&format!("{name}=hush")).unwrap_err(), 1, "{name}");
-        }
         assert!(Credentials::from_file(&dir.path().join("missing")).is_err());
     }
 }

@@ -57,6 +57,7 @@ mod chain;
 mod claims;
 mod cpu_limit;
 mod credentials;
+mod credentials_file;
 mod download;
 mod encryption;
 mod error;

@@ -1,30 +1,34 @@
 //! Follows a credentials file, so that a job of any length outlives the credentials that it began with.
 
 use std::fmt;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use crate::credentials::Credentials;
 use crate::error::ObjstoreError;
 
-type Build<T> = Box<dyn Fn(&Credentials) -> Result<T, ObjstoreError> + Send + Sync>;
+/// How often the files are read.
+const RELOAD_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A value that is built from credentials, and built again when their files change.
 ///
-/// Each use rereads the files, which costs far less than the request that follows. Waiting for a refusal
+/// A thread polls the files, so that no request waits for a disk or causes a read. Waiting for a refusal
 /// would not do: a migration store never sees that the bucket refuses the URLs that it has presigned.
 pub struct Reloading<T> {
-    opened: Credentials,
-    build: Build<T>,
-    state: Mutex<State<T>>,
+    value: Arc<Mutex<T>>,
+    /// Dropping it ends the thread.
+    _stop: mpsc::Sender<()>,
 }
 
-struct State<T> {
-    value: T,
+/// The state of the thread.
+struct Reloader<T, B> {
+    opened: Credentials,
+    build: B,
+    value: Arc<Mutex<T>>,
     /// The digest of the credentials from which `value` was built.
     digest: blake3::Hash,
-    /// Why the last reload failed, so that it is logged once.
-    problem: String,
 }
 
 // The value is a secret.
@@ -34,36 +38,83 @@ impl<T> fmt::Debug for Reloading<T> {
     }
 }
 
-impl<T: Clone> Reloading<T> {
-    /// Builds the first value, and fails if `build` does.
+impl<T: Clone + Send + 'static> Reloading<T> {
+    /// Builds the first value, and fails if `build` does or no thread can be started.
     pub fn new(
         credentials: &Credentials,
-        build: impl Fn(&Credentials) -> Result<T, ObjstoreError> + Send + Sync + 'static,
+        build: impl Fn(&Credentials) -> Result<T, ObjstoreError> + Send + 'static,
     ) -> Result<Self, ObjstoreError> {
-        let digest = credentials.digest();
-        let state = State { value: build(credentials)?, digest, problem: String::new() };
-        Ok(Self { opened: credentials.clone(), build: Box::new(build), state: Mutex::new(state) })
-    }
-
-    /// Returns the value for the current files. While they are invalid, as they are in the middle of a write,
-    /// it returns the last good one.
-    pub fn get(&self) -> T {
-        let mut state = self.state.lock();
-        let problem = self.reload(&mut state).err().map(|error| error.to_string()).unwrap_or_default();
-        if !problem.is_empty() && problem != state.problem {
-            tracing::warn!(error = problem, "cannot use the changed credentials; keeping the previous ones");
+        let reloader = Reloader::new(credentials, build)?;
+        let value = reloader.value.clone();
+        let (stop, stopped) = mpsc::channel();
+        if credentials.has_files() {
+            let thread = std::thread::Builder::new().name("credentials".to_owned());
+            thread.spawn(move || reloader.run(&stopped)).map_err(|error| {
+                ObjstoreError::Credentials(format!("cannot start the thread that rereads them: {error}"))
+            })?;
         }
-        state.problem = problem;
-        state.value.clone()
+        Ok(Self { value, _stop: stop })
     }
 
-    fn reload(&self, state: &mut State<T>) -> Result<(), ObjstoreError> {
+    /// Returns the value for the files as they were last read. While they are invalid, as they are in the
+    /// middle of a write, it returns the last good one.
+    pub fn get(&self) -> T {
+        self.value.lock().clone()
+    }
+}
+
+impl<T, B: Fn(&Credentials) -> Result<T, ObjstoreError>> Reloader<T, B> {
+    fn new(credentials: &Credentials, build: B) -> Result<Self, ObjstoreError> {
+        let digest = credentials.digest();
+        let value = Arc::new(Mutex::new(build(credentials)?));
+        Ok(Self { opened: credentials.clone(), build, value, digest })
+    }
+
+    fn run(mut self, stopped: &mpsc::Receiver<()>) {
+        let mut logged = None;
+        while stopped.recv_timeout(RELOAD_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
+            let problem = self.reload().err().map(|error| error.to_string());
+            if let Some(error) = problem.as_deref().filter(|_| problem != logged) {
+                tracing::warn!(error, "cannot use the changed credentials; keeping the previous ones");
+            }
+            logged = problem;
+        }
+    }
+
+    fn reload(&mut self) -> Result<(), ObjstoreError> {
         let latest = self.opened.reread()?;
         let digest = latest.digest();
-        if digest != state.digest {
-            state.value = (self.build)(&latest)?;
-            state.digest = digest;
+        if digest != self.digest {
+            let value = (self.build)(&latest)?;
+            *self.value.lock() = value;
+            self.digest = digest;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_that_is_incomplete_or_for_another_endpoint_is_not_used() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let write = |text: &str| std::fs::write(&file, text).unwrap();
+        let first = "AWS_ENDPOINT_URL=http://127.0.0.1:1\nFLOTILLA_STORE_TOKEN=first";
+        write(first);
+        let build = |credentials: &Credentials| {
+            credentials.store_token().map(str::to_owned).ok_or(ObjstoreError::Credentials(String::new()))
+        };
+        let mut reloader = Reloader::new(&Credentials::from_file(file.path()).unwrap(), build).unwrap();
+        let second = first.replace("first", "second");
+        for text in ["", "AWS_END", &second.replace("FLOTILLA", "#"), &second.replace(":1", ":2")] {
+            write(text);
+            assert!(reloader.reload().is_err(), "{text}");
+            assert_eq!(*reloader.value.lock(), "first");
+        }
+        write(&second);
+        reloader.reload().unwrap();
+        assert_eq!(*reloader.value.lock(), "second");
     }
 }
