@@ -79,7 +79,8 @@ pub async fn start_all(dir: &ClusterDir, program: &Path, accounts: Accounts) -> 
     running.into_iter().map(attach_or_start).collect()
 }
 
-fn start(dir: &ClusterDir, program: &Path, node: u32, accounts: Accounts) -> Result<LocalNode> {
+/// Spawns the process of `node`, and writes its pid file.
+pub fn start(dir: &ClusterDir, program: &Path, node: u32, accounts: Accounts) -> Result<LocalNode> {
     let node_dir = dir.node_dir(node);
     let ports = ports::for_node(dir.record.base_port, node);
     create_private_dir(&node_dir)?;

@@ -39,7 +39,8 @@ fn poll_node(dir: &ClusterDir, local: &mut LocalNode, dead: &mut BTreeSet<u32>) 
         output::stderr_line(format_args!("node {node} is running again (pid {})", process.pid()));
         local.adopt(process);
         dead.remove(&node);
-    } else if dead.insert(node) {
+    } else if !dead.contains(&node) && (process::has_no_pid_file(&node_dir) || !is_being_changed(dir)) {
+        dead.insert(node);
         if process::has_no_pid_file(&node_dir) {
             output::stderr_line(format_args!("node {node} was stopped"));
         } else {
@@ -50,6 +51,12 @@ fn poll_node(dir: &ClusterDir, local: &mut LocalNode, dead: &mut BTreeSet<u32>) 
             ));
         }
     }
+}
+
+/// Returns whether another `up` or `down` is running. `down` removes the pid files only after all nodes have
+/// exited, and until then, a stopped node looks like a failed one.
+fn is_being_changed(dir: &ClusterDir) -> bool {
+    matches!(ClusterDir::try_lock(dir.path()), Ok(None))
 }
 
 /// Returns the result of `up` after all nodes have exited: success only if all were stopped deliberately.
@@ -75,4 +82,32 @@ async fn stop_all(dir: &ClusterDir, mut signals: ShutdownSignals) -> Result<()> 
     }
     output::stderr_line(format_args!("stopped; the data remains in {}", dir.path().display()));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_types::ClusterId;
+
+    use super::*;
+    use crate::cluster_dir::ClusterRecord;
+    use crate::up::accounts::Accounts;
+
+    #[test]
+    fn node_is_not_judged_until_down_has_finished() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = ClusterDir::create(temporary.path(), ClusterRecord::new(ClusterId(1), 1, 1, 1, 1)).unwrap();
+        let down = ClusterDir::lock(dir.path()).unwrap();
+        let mut local = crate::up::node::start(&dir, "true".as_ref(), 1, Accounts::Owner).unwrap();
+        while local.exit_description().is_none() {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        let mut dead = BTreeSet::new();
+        poll_node(&dir, &mut local, &mut dead);
+        assert!(dead.is_empty());
+        process::remove_pid_file(&dir.node_dir(1)).unwrap();
+        drop(down);
+        poll_node(&dir, &mut local, &mut dead);
+        assert_eq!(dead.len(), 1);
+        all_exited_result(&dir).unwrap();
+    }
 }
