@@ -10,12 +10,13 @@
 //! DIR/node-<i>/data/   the node's data directory
 //! ```
 //!
-//! Only the owner may enter it, and the nodes whose data is in it serve only their own account and root.
+//! Only the owner may enter it.
 
 use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use flotilla_types::ClusterId;
@@ -25,6 +26,8 @@ use crate::exit;
 
 /// The format of `cluster.toml` that this version writes and reads.
 const FORMAT_VERSION: u32 = 1;
+/// How long [`ClusterDir::lock`] waits before its second and last attempt.
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The controller runs on the first three nodes, or on the first five if there are at least five.
 const CONTROLLER_REPLICAS: u32 = 3;
 const CONTROLLER_REPLICAS_LARGE: u32 = 5;
@@ -134,15 +137,31 @@ impl ClusterDir {
     /// Fails if another process holds the lock, or on an I/O error.
     pub fn lock(path: &Path) -> Result<DirLock> {
         create_private_dir(path)?;
+        let mut lock = Self::try_lock(path)?;
+        if lock.is_none() {
+            // A foreground `up` holds the lock for a moment when a node has exited.
+            std::thread::sleep(LOCK_RETRY_DELAY);
+            lock = Self::try_lock(path)?;
+        }
+        lock.ok_or_else(|| {
+            exit::failure(format!(
+                "another `flotilla up` or `flotilla down` is running in {}; wait for it to finish",
+                path.display()
+            ))
+        })
+    }
+
+    /// Locks the existing directory at `path`, or returns `None` if another process holds the lock.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn try_lock(path: &Path) -> Result<Option<DirLock>> {
         let file = path.join("lock");
         let lock = File::options().create(true).append(true).open(&file);
         let lock = lock.with_context(|| format!("cannot create {}", file.display()))?;
         match lock.try_lock() {
-            Ok(()) => Ok(DirLock(lock)),
-            Err(TryLockError::WouldBlock) => Err(exit::failure(format!(
-                "another `flotilla up` or `flotilla down` is running in {}; wait for it to finish",
-                path.display()
-            ))),
+            Ok(()) => Ok(Some(DirLock(lock))),
+            Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => {
                 Err(error).with_context(|| format!("cannot lock {}", file.display()))
             }
@@ -218,19 +237,6 @@ impl ClusterDir {
 pub fn create_private_dir(path: &Path) -> Result<()> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
     created.with_context(|| format!("cannot create {}", path.display()))
-}
-
-/// Returns whether the data directory `data` lies within the directory that `flotilla up` has made for
-/// `cluster`, with or without following symbolic links. `data` need not exist.
-pub fn contains_node(cluster: ClusterId, data: &Path) -> bool {
-    let is_cluster_dir = |path: &Path| {
-        // Opening a FIFO of that name would block.
-        path.join("cluster.toml").is_file()
-            && matches!(ClusterDir::open(path), Ok(Some(dir)) if dir.record.cluster == cluster)
-    };
-    let given = std::path::absolute(data).unwrap_or_else(|_| data.to_owned());
-    let resolved = given.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default();
-    given.ancestors().chain(resolved.ancestors()).any(is_cluster_dir)
 }
 
 /// Fails if `path` contains files that do not belong to a new cluster. The directory need not exist.
@@ -328,21 +334,6 @@ mod tests {
             dir.make_private().unwrap();
             assert_eq!((mode(dir.path()), mode(&dir.node_dir(1))), (after, 0o700));
         }
-    }
-
-    #[test]
-    fn node_is_recognized_by_any_path_to_its_data() {
-        let temporary = tempfile::tempdir().unwrap();
-        let at = |path: &str| temporary.path().join(path);
-        create_with_mode(&at("up"), 0o700);
-        fs::create_dir(at("other-disk")).unwrap();
-        std::os::unix::fs::symlink(at("up/node-1"), at("link")).unwrap();
-        std::os::unix::fs::symlink(at("other-disk"), at("up/node-2")).unwrap();
-        for data in ["up/node-1/data", "link/data", "up/node-2/data", "up/added/by/hand"] {
-            assert!(contains_node(ClusterId(7), &at(data)), "{data}");
-        }
-        assert!(!contains_node(ClusterId(7), &at("other-disk/data")));
-        assert!(!contains_node(ClusterId(8), &at("up/node-1/data")));
     }
 
     #[test]

@@ -99,8 +99,9 @@ pub struct NodeArgs {
     /// node.key. Turns on TLS on all ports, and access control. Changed files are reloaded [default: none]
     #[arg(long, env = "FLOTILLA_CERTS_DIR", value_name = "DIR")]
     certs_dir: Option<PathBuf>,
-    /// Without --certs-dir, listen on other addresses than loopback, or serve a data directory that was
-    /// secured. Anyone who reaches a port can then read, change and destroy all data [default: false]
+    /// Without --certs-dir, serve other accounts than the node's own and root, listen on other addresses
+    /// than loopback, or serve a data directory that was secured. Anyone who reaches a port can then read,
+    /// change and destroy all data [default: false]
     #[arg(long, env = "FLOTILLA_INSECURE", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true")]
     insecure: Option<bool>,

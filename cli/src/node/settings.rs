@@ -9,6 +9,7 @@ use clap::Arg;
 use flotilla_env::tls::Tls;
 use flotilla_node::{NodeOptions, NodeSettings, OptionsError};
 use flotilla_proto::ctrl_v1::settings::Setting;
+use flotilla_resources::user_file;
 use flotilla_types::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
@@ -138,11 +139,15 @@ struct SettingsFile {
 
 /// Merges the arguments with the settings file and validates the result. Also loads the node's certificates.
 pub fn options(args: NodeArgs) -> Result<(NodeOptions, Option<Tls>)> {
-    let file = match &args.file {
+    let mut file = match &args.file {
         Some(path) => read(path)?,
         None => SettingsFile::default(),
     };
-    let settings = merge_settings(file.settings, &args.settings, args.file.as_deref())?;
+    let mut settings = merge_settings(file.settings, &args.settings, args.file.as_deref())?;
+    expand_home("backup_dirs", &mut settings.backup_dirs)?;
+    expand_home("backup_credentials_dir", [&mut settings.backup_credentials_dir])?;
+    expand_home("dir", &mut file.dir)?;
+    expand_home("certs_dir", &mut file.certs_dir)?;
     let controllers = if args.controllers.is_empty() { file.controllers } else { args.controllers };
     let cluster = require(args.cluster.or(file.cluster), "the cluster id", "cluster")?;
     let certs_dir = args.certs_dir.or(file.certs_dir);
@@ -175,8 +180,8 @@ pub fn options(args: NodeArgs) -> Result<(NodeOptions, Option<Tls>)> {
     options.validate().map_err(|error| invalid_option(&error))?;
     let insecure = args.insecure.unwrap_or(file.insecure);
     let tls = super::security::load(&options, certs_dir.as_deref(), insecure)?;
-    if tls.is_none() && !insecure && crate::cluster_dir::contains_node(options.cluster, &options.dir) {
-        let remedy = "pass --insecure to serve every account of this host";
+    if tls.is_none() && !insecure {
+        let remedy = "set --certs-dir, or pass --insecure to serve every account of this host";
         options.settings.owner_only = Some(crate::up::socket_owners(remedy)?);
     }
     Ok((options, tls))
@@ -201,10 +206,18 @@ fn invalid_option(error: &OptionsError) -> anyhow::Error {
 
 fn read(path: &Path) -> Result<SettingsFile> {
     let name = path.display();
-    let text =
-        std::fs::read_to_string(path).with_context(|| format!("cannot read the settings file {name}"))?;
+    let text = user_file::read_text(path).with_context(|| format!("cannot read the settings file {name}"))?;
     toml::from_str(&text)
         .map_err(|error| exit::usage_error(format!("settings file {name}: {}", error.to_string().trim())))
+}
+
+/// Expands `~` in the paths that the settings file has under `key`.
+fn expand_home<'a>(key: &str, paths: impl IntoIterator<Item = &'a mut PathBuf>) -> Result<()> {
+    for path in paths {
+        let expanded = user_file::expand_home(path);
+        *path = expanded.map_err(|error| exit::usage_error(format!("{key} = {path:?}: {error}")))?;
+    }
+    Ok(())
 }
 
 /// Overlays `flags`, which include environment variables, on the file's node settings.

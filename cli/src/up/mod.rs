@@ -47,8 +47,7 @@ const READY_TIMEOUT_MIN: Duration = Duration::from_secs(120);
         DIR/node-<i>/. If DIR already holds a cluster, its stopped nodes are started with the parameters \
         that it was created with. Nodes inherit the environment, so variables such as FLOTILLA_HEARTBEAT \
         apply (see `flotilla node --help`).\n\n\
-        Without --secure, the nodes need no credentials, and serve only your account and root. That also \
-        holds for a node of the cluster that you start by hand, if its data directory is in DIR."
+        Without --secure, the nodes need no credentials, and serve only your account and root."
 )]
 pub struct UpArgs {
     /// Cluster directory

@@ -1,4 +1,4 @@
-//! Keeps the host's other accounts out of a node of `flotilla up`, which has no credentials to check.
+//! Keeps the host's other accounts out of an open node, which has no credentials to check.
 //!
 //! The kernel tells which account has opened a connection. The node serves its own account and root, which
 //! can read its files anyway.
@@ -35,9 +35,9 @@ pub(crate) fn check(owners: SocketOwners, stream: &TcpStream) -> Result<(), Refu
         Ok(Some(uid)) => {
             tracing::warn!(uid, port = local.port(), "refused a connection from another account");
             Err(Refusal::Denied(format!(
-                "access denied: this cluster of `flotilla up` serves only its owner (uid {own}) and root, \
-                 not uid {uid}; start your own with `flotilla up --base-port PORT`, or have the owner share \
-                 this one with `flotilla down` and `flotilla up --insecure`"
+                "access denied: without TLS, this node serves only its owner (uid {own}) and root, not uid \
+                 {uid}; have the owner secure it or restart it with --insecure, or start your own cluster \
+                 with `flotilla up --base-port PORT`"
             )))
         }
         // A check for an open port ends like this, so it is no cause for a warning.

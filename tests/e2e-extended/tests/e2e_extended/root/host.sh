@@ -176,6 +176,15 @@ accounts() {
     check 5 "$denied" as "$other" ./flotilla get key
     check 1 'Permission denied' as "$other" cat home/cluster/node-1/log
 
+    # A node of no cluster directory is private too.
+    setpriv --reuid "$owner" --regid "$owner" --clear-groups ./flotilla node --node 1 --cluster "$cluster" \
+        --dir home/alone --listen 127.0.0.1:8101 --http 127.0.0.1:8201 --controllers 1=127.0.0.1:8401 \
+        > 1.log 2>&1 &
+    pids[1]=$!
+    expect ' 200' as "$owner" "${curl[@]}" http://127.0.0.1:8201/healthz
+    check 0 "$denied.* 403" as "$other" "${curl[@]}" http://127.0.0.1:8201/healthz
+    stop TERM 1
+
     # A user namespace without a map shows all accounts as one.
     check 2 'cannot keep other accounts out.*--insecure' unshare --user ./flotilla up --detach --dir sandboxed
     [[ ! -e sandboxed ]]
