@@ -89,6 +89,7 @@ check_service() {
     has_data
     expect "$(flotilla --version | cut -d' ' -f2)" flotilla status --json
     wait_for journal_has '^\{.*"level"'
+    expect 640 stat -c %a /etc/default/flotilla
 
     step "use the sandbox"
     local pid
