@@ -51,12 +51,12 @@ enum UserCommand {
     Delete(UserName),
     /// Refuse a user's tokens and certificates until it is enabled again
     Disable(UserName),
-    /// Admit a user that was disabled, or restored from a backup
+    /// Admit a user that was disabled, or suspended by a restore or a recovery
     Enable {
         /// The user's name
         #[arg(required_unless_present = "restored")]
         name: Option<String>,
-        /// Enable all users that a restore has added, except those that were disabled in the backup
+        /// Enable all users that a restore or a recovery has suspended. Disabled users stay disabled
         #[arg(long, conflicts_with = "name")]
         restored: bool,
     },
@@ -262,8 +262,8 @@ async fn report_certificates(global: &GlobalArgs, admin: &Admin, name: &str) {
                 format_time(cutoff_ms)
             )
         }
-        (None, 0) => "the upgrade is not finalized, so revoke the user's certificates with flotilla user \
-                      revoke-cert before you use the name again"
+        (None, 0) => "run flotilla ctl finalize before you use the name again, or the user's certificates \
+                      will count for the new user"
             .to_owned(),
         (None, _) => "its certificates are refused for good, also if you use the name again".to_owned(),
     };
@@ -403,8 +403,8 @@ fn list_users(global: &GlobalArgs, AccessReport { rules, status }: &AccessReport
             text += &format!("\nrevoked certificates:\n  {}\n", rules.revoked_serials.join("\n  "));
         }
         if rules.users.iter().any(|user| user.state() == UserState::Restored) {
-            text +=
-                "\nRestored users came from a backup, and are refused until you run flotilla user enable.\n";
+            text += "\nRestored users came from a backup or a recovery, and are refused until you run \
+                     flotilla user enable.\n";
         }
         output::raw(&[text.as_bytes()])?;
     }

@@ -137,7 +137,8 @@ async fn plan(global: &GlobalArgs, operator: &Operator, args: PlanArgs) -> Resul
     let credentials = credentials.unwrap_or_default();
     let external_id = external_id.unwrap_or_default();
     let refill = from.map(|url| RefillSource { url, credentials, external_id });
-    let plan = operator.plan(&BTreeSet::from_iter(lost), refill).await.map_err(to_exit_error)?;
+    let mut plan = operator.plan(&BTreeSet::from_iter(lost), refill).await.map_err(to_exit_error)?;
+    plan.suspend_users();
     write_plan(&path, &plan).with_context(|| format!("cannot write the plan to {}", path.display()))?;
     if global.json {
         return output::json(&show::plan_json(&plan));

@@ -10,7 +10,8 @@ use crate::table::{self, format_ranges, table};
 
 /// What a recovery of the controller means for access control.
 const ACCESS_LOSS: &str = "A change of users or roles that no surviving node had applied is undone, even a \
-    revocation; check flotilla user list.\n";
+    revocation.\nThe recovery therefore suspends all users but root. As root, check flotilla user list, then \
+    run flotilla user enable --restored.\n";
 
 /// What the loss of any shard's writes means for the other shards.
 const TORN_TRANSACTIONS: &str = "Transactions with a key in these shards may be torn (applied in part); \

@@ -86,7 +86,7 @@ fn cutoff_never_goes_back_and_an_untrusted_clock_refuses_every_certificate() {
 }
 
 #[test]
-fn user_with_a_token_gets_no_certificate_from_before_deletions_were_recorded() {
+fn new_user_gets_no_certificate_from_before_deletions_were_recorded() {
     let mut upgraded = cluster(SECOND);
     upgraded.change_at(10, add_user("kept", &[], "k"));
     upgraded.change_at(10, without_token("ada"));
@@ -103,7 +103,7 @@ fn user_with_a_token_gets_no_certificate_from_before_deletions_were_recorded() {
     for mut cluster in [upgraded, restored] {
         cluster.change_at(40, add_user("ada", &[], "a"));
         cluster.change_at(40, without_token("new"));
-        assert_eq!(cluster.cutoffs(["kept", "ada", "new"]), [0, 30, 0]);
+        assert_eq!(cluster.cutoffs(["kept", "ada", "new"]), [0, 30, 30]);
     }
 }
 

@@ -69,6 +69,11 @@ pub async fn check(
     if backup.was_secured() {
         check_enforced(context, request, backup.origin() == Origin::Secure)?;
     }
+    check_names(context, backup).await
+}
+
+/// Fails if the controller, which renames nothing before cluster version 3, would give a user more rights.
+async fn check_names(context: &BackupContext, backup: &AccessRules) -> Result<(), RestoreError> {
     let version = cluster_version(context);
     if version == NONE || version >= THIRD {
         return Ok(());
@@ -90,7 +95,8 @@ pub async fn check(
 /// Like [`check`] for the point that `standby` holds, without reading the backup.
 ///
 /// # Errors
-/// Fails if the point was secured and this cluster is open, unless `request` accepts that.
+/// Fails if the point was secured and this cluster is open, unless `request` accepts that. Before cluster
+/// version 3, a forced promotion also fails if a name could give a user more rights.
 pub fn check_promotion(
     context: &BackupContext,
     request: &RunRequest,
@@ -101,7 +107,21 @@ pub fn check_promotion(
     if standby.secured || (has_rules && cluster_version(context) < THIRD) {
         check_enforced(context, request, standby.secured)?;
     }
+    let own = context.topology.current().access.unwrap_or_default();
+    if request.force && has_rules && may_collide(&own, &standby.access_digest, cluster_version(context)) {
+        return Err(RestoreError::Refused(
+            "this cluster has its own users or roles, whose rights a user of the backup could get, and \
+             --force does not compare them; run `flotilla ctl finalize` or delete them, and try again"
+                .to_owned(),
+        ));
+    }
     Ok(())
+}
+
+/// Returns whether a controller of cluster version `version` could mix up its `own` names with those of the
+/// rules that have `digest`.
+fn may_collide(own: &AccessRules, digest: &str, version: u32) -> bool {
+    version < THIRD && !(own.users.is_empty() && own.roles.is_empty()) && own.digest() != digest
 }
 
 /// Checks that a recovery does not load another cluster's secured data into an open cluster.
@@ -152,8 +172,10 @@ fn unreachable(status: &tonic::Status) -> RestoreError {
 /// Adds `rules` to the controller's. It is idempotent, and needs an open restore.
 ///
 /// # Errors
-/// Fails if the controller is unreachable, if the rules are invalid, or if the result would exceed a limit.
+/// Fails if the controller is unreachable, if the rules are invalid, if the result would exceed a limit, or
+/// if an admin has added a name since [`check`] that it refuses.
 pub async fn import(context: &BackupContext, rules: &AccessRules) -> Result<(), RestoreError> {
+    Box::pin(check_names(context, rules)).await?;
     let change = Change::ImportRules(for_version(rules.clone(), cluster_version(context))?).into();
     let send =
         || async { context.controller.change_access(&change).await.map_err(|status| unreachable(&status)) };
@@ -218,5 +240,26 @@ fn list<'a>(mut names: impl Iterator<Item = &'a String>) -> Option<String> {
         _ if shown.is_empty() => None,
         0 => Some(shown.join(", ")),
         more => Some(format!("{} and {more} more", shown.join(", "))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_proto::ctrl_v1::access::Role;
+    use flotilla_types::cluster_version::SECOND;
+
+    use super::*;
+
+    #[test]
+    fn unread_rules_may_collide_only_with_other_own_names_before_version_3() {
+        let with_role = |name: &str| AccessRules {
+            roles: vec![Role { name: name.to_owned(), grants: Vec::new() }],
+            ..AccessRules::default()
+        };
+        let digest = with_role("theirs").digest();
+        assert!(may_collide(&with_role("ours"), &digest, SECOND));
+        assert!(!may_collide(&with_role("ours"), &digest, THIRD));
+        assert!(!may_collide(&with_role("theirs"), &digest, SECOND));
+        assert!(!may_collide(&AccessRules::default(), &digest, SECOND));
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_proto::recovery_v1::{BackupSummary, InspectResponse, InspectedReplica};
 use flotilla_shardctrler::RECOVERY_STEP;
+use flotilla_shardctrler::api::access::UserState;
 use flotilla_shardctrler::api::recovery::Begin;
 use flotilla_shardctrler::api::{
     AccessRules, GroupRecord, GroupState, RecoveredGroup, Recovery, RecoveryAction, RefillSource, Registry,
@@ -76,6 +77,13 @@ impl Plan {
     /// Returns the replica that becomes the controller's only voter, if the controller has lost its quorum.
     pub fn controller_survivor(&self) -> Option<Replica> {
         self.recovery.group(0, 0)?.survivor
+    }
+
+    /// Makes a recovered controller refuse its users until an admin has reviewed them, as after a restore.
+    /// No survivor can tell whether the lost replicas had committed a revocation.
+    pub fn suspend_users(&mut self) {
+        let users = self.access.iter_mut().flat_map(|rules| &mut rules.users);
+        users.filter(|user| user.is_enabled()).for_each(|user| user.set_state(UserState::Restored));
     }
 
     /// Returns the command that begins the recovery in a controller that has lost its quorum.

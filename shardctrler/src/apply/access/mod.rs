@@ -75,9 +75,7 @@ fn edit(rules: &mut AccessRules, change: &Change, version: u32, now_ms: u64) -> 
     match change {
         Change::AddUser(user) => {
             add_user(rules, user, now_ms)?;
-            // Without a token, the admin has asked for certificates, which may be older than the upgrade.
-            let unrecorded_ms = if user.token_hash.is_empty() { 0 } else { rules.unrecorded_until_ms };
-            let cutoff_ms = rules.dropped_cutoff_ms.max(unrecorded_ms);
+            let cutoff_ms = rules.dropped_cutoff_ms.max(rules.unrecorded_until_ms);
             cutoffs::raise(rules, &user.name, cutoff_ms);
             cutoffs::trim(rules);
         }

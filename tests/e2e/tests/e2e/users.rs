@@ -131,6 +131,8 @@ async fn users_survive_a_restart_and_a_restore_which_admits_no_user() {
     source.flotilla(&["backup", "schedule", &points, "--continuous=1s"]).await.expect(0, &[]);
     let refusal = ["is of a secure cluster", "--certs-dir", "--insecure"];
     open.flotilla(&["restore", &backup]).await.expect(1, &refusal);
+    let refill = ["recover", "plan", "--from", &backup];
+    open.flotilla(&refill).await.expect(1, &["another, secure cluster", "--certs-dir"]);
     open.wait_for_stdout(&["restore", &points, "--follow", "--insecure"], "is a standby").await;
     for command in [format!("restore {points} --follow"), "restore --promote --force".to_owned()] {
         run(&open, &command).await.expect(1, &refusal);
@@ -186,7 +188,7 @@ async fn every_command_on_an_open_cluster_says_that_nothing_is_enforced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn controller_that_is_rebuilt_from_another_node_keeps_users_and_revocations() {
+async fn controller_that_is_rebuilt_from_another_node_suspends_users_and_keeps_revocations() {
     let cluster = Cluster::builder().nodes(2).controllers(1).shards(1).secure().start().await;
     cluster.join(&cluster.client().await, &[(1, &[2])]).await;
     change(&cluster, "role add writer --write k").await;
@@ -203,6 +205,8 @@ async fn controller_that_is_rebuilt_from_another_node_keeps_users_and_revocation
     cluster.restart(&[2]);
     run(&cluster, "recover verify").await.expect(0, &["complete", "even a revocation"]);
 
+    run_with(&cluster, &kept, "put k v").await.expect(DENIED, &["flotilla user enable kept"]);
+    change(&cluster, "user enable --restored").await;
     run_with(&cluster, &kept, "put k v").await.expect(0, &[]);
     run_with(&cluster, &revoked, "put k v").await.expect(DENIED, &["revoked"]);
     // The node accepts the new controller's changes only if their revision exceeds the one that it has.
