@@ -3,6 +3,7 @@
 
 mod applications;
 mod failover;
+mod import;
 
 use std::collections::BTreeSet;
 use std::fs::File;
