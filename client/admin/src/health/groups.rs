@@ -9,10 +9,12 @@ use serde::Serialize;
 
 use crate::health::transactions::oldest_intent;
 use crate::health::view::leader_among;
-use crate::health::{ClusterView, OldestIntent, STUCK_MS_MIN};
+use crate::health::{ClusterView, OldestIntent, STUCK_MS_MIN, quorum};
 
 /// How long after its start a node may still be opening its replicas.
-const STARTUP_MS_MAX: u64 = 5000;
+pub(super) const STARTUP_MS_MAX: u64 = 5000;
+/// How much later than the others a node may begin to listen, if all were started together.
+const LAUNCH_MS_MAX: u64 = 2000;
 
 /// The state of one group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
@@ -23,6 +25,8 @@ pub struct GroupHealth {
     pub state: &'static str,
     /// Whether the group has a leader that a quorum answers, even if that leader is unreachable.
     pub has_quorum: bool,
+    /// Whether the group lacks that leader only because it is starting or in a short election.
+    pub electing: bool,
     /// The node of that leader, if it is reachable.
     pub leader: Option<u64>,
     /// The leader's term or, without a leader, the highest one.
@@ -33,6 +37,8 @@ pub struct GroupHealth {
     pub settled: Option<u64>,
     /// The number of shards that the group serves.
     pub shards: usize,
+    /// The number of shards that it owns, also while it cannot serve them. 0 if the view has no config.
+    pub owned_shards: usize,
     /// The number of keys in the shards that it holds.
     pub keys: u64,
     /// The size of their keys and values.
@@ -88,6 +94,19 @@ pub(super) struct GroupView<'a> {
     pub newest: Option<&'a ReplicaStatus>,
     /// For how long the group has had no quorum. `None` if it has one or no replica reports.
     pub no_quorum_ms: Option<u64>,
+    /// Whether the lack of a leader is [no outage](quorum::is_electing).
+    pub is_electing: bool,
+}
+
+/// Returns whether every reachable node has started within the last `time_ms`.
+pub(super) fn has_started_within(view: &ClusterView, time_ms: u64) -> bool {
+    view.statuses().map(|status| status.uptime_ms).max().is_some_and(|uptime_ms| uptime_ms < time_ms)
+}
+
+/// Returns whether `node` may be missing from `view` only because the whole cluster is starting. A node is
+/// not asked until it has registered.
+pub(super) fn may_be_starting(view: &ClusterView, node: u64) -> bool {
+    has_started_within(view, if view.registry.node(node).is_some() { LAUNCH_MS_MAX } else { STARTUP_MS_MAX })
 }
 
 pub(super) fn index<'a>(view: &'a ClusterView, statuses: &Statuses<'a>) -> Groups<'a> {
@@ -111,13 +130,16 @@ pub(super) fn index<'a>(view: &'a ClusterView, statuses: &Statuses<'a>) -> Group
             }
         }
     }
-    groups.values_mut().for_each(|group| group.find_leader(statuses));
+    for group in groups.values_mut() {
+        group.find_leader(view, statuses);
+        group.is_electing = !group.has_quorum() && quorum::is_electing(view, group, statuses);
+    }
     groups.retain(|_, group| !is_registry_stale || group.has_quorum() || !group.may_be_torn_down(statuses));
     groups
 }
 
 impl<'a> GroupView<'a> {
-    fn find_leader(&mut self, statuses: &Statuses) {
+    fn find_leader(&mut self, view: &ClusterView, statuses: &Statuses) {
         self.leader = leader_among(self.replicas.iter().copied());
         let newest = self.replicas.iter().max_by_key(|(_, replica)| (replica.incarnation, replica.applied));
         self.newest = self.leader.or(newest.copied()).map(|(_, replica)| replica);
@@ -125,7 +147,8 @@ impl<'a> GroupView<'a> {
             return;
         }
         let mut leaders = self.replicas.iter().filter(|(_, it)| it.has_quorum).map(|(_, it)| it.leader_node);
-        self.unreachable_leader = leaders.find(|node| *node != 0 && !statuses.contains_key(node));
+        let unreachable = leaders.find(|node| *node != 0 && !statuses.contains_key(node));
+        self.unreachable_leader = unreachable.filter(|node| !may_be_starting(view, *node));
         if self.unreachable_leader.is_some() {
             return;
         }
@@ -209,6 +232,7 @@ impl<'a> GroupView<'a> {
             gid: self.gid,
             state: format::group_state(self.record.map_or(GroupState::Live, GroupRecord::state)),
             has_quorum: self.has_quorum(),
+            electing: self.is_electing,
             leader: self.leader.map(|(node, _)| node),
             term: self.leader.map(|(_, leader)| leader.term).or(highest_term).unwrap_or(0),
             config: self.state().map(|state| state.config),

@@ -1,14 +1,14 @@
-//! Explains why a group has no quorum: which of its voters are missing, and in what way.
+//! Tells an election from an outage, and explains an outage: which voters are missing, and in what way.
 
 use flotilla_proto::format::{self, agree};
 
-use crate::health::groups::{GroupView, Groups, Statuses};
+use crate::health::groups::{GroupView, Groups, STARTUP_MS_MAX, Statuses, may_be_starting};
 use crate::health::problem::ByCause;
 use crate::health::{ClusterView, Problem, ProblemKind};
 
 /// How long running voters may be without a leader, or silent, before that is more than an election. The
 /// replicas of a new group open at different times, and do not answer until then.
-const ELECTION_MS_MAX: u64 = 5000;
+pub(super) const ELECTION_MS_MAX: u64 = 5000;
 /// How long voters must have been silent before the operator is told what to do if they are lost.
 const LASTING_MS_MIN: u64 = 60_000;
 
@@ -44,9 +44,11 @@ enum Leaderless {
 pub(super) fn problems(view: &ClusterView, groups: &Groups, statuses: &Statuses) -> Vec<Problem> {
     let mut outages = ByCause::new();
     let mut unreachable_leaders = ByCause::new();
+    let mut elections = ByCause::new();
     for group in groups.values().filter(|group| group.leader.is_none()) {
         match group.unreachable_leader {
             Some(node) => unreachable_leaders.add(node, group.gid, None),
+            None if group.is_electing => elections.add(is_new(group), group.gid, group.no_quorum_ms),
             None => outages.add(Outage::of(view, group, statuses), group.gid, group.no_quorum_ms),
         }
     }
@@ -63,7 +65,40 @@ pub(super) fn problems(view: &ClusterView, groups: &Groups, statuses: &Statuses)
         );
         problem.on_nodes([*node])
     }));
+    problems.extend(elections.into_problems(view.now_ms, |is_new, gids| {
+        let groups = format::groups(gids.iter().copied());
+        let activity = if *is_new { "starting" } else { "electing a leader" };
+        let problem = Problem::new(
+            ProblemKind::Electing,
+            format!("{groups} {} {activity}", agree(gids, "is", "are")),
+            "wait a few seconds; if this persists, check that the nodes can reach the controller",
+        );
+        problem.routine_if(true)
+    }));
     problems
+}
+
+/// Returns whether the group has never had a leader.
+fn is_new(group: &GroupView) -> bool {
+    group.record.is_some_and(|record| !record.initialised)
+}
+
+/// Returns whether a group without a leader is about to have one: it has lacked one only briefly, and a quorum
+/// of its voters run or are being opened. A group that has lost too many voters is in an outage at once.
+pub(super) fn is_electing(view: &ClusterView, group: &GroupView, statuses: &Statuses) -> bool {
+    let can_vote = |&&(node, member): &&(u64, u64)| match (statuses.get(&node), group.reported(node, member))
+    {
+        (None, _) => may_be_starting(view, node),
+        (Some(_), Some(replica)) => replica.role != "stopped" && replica.stall != "log",
+        (Some(status), None) => {
+            let is_wiped = group.registered().any(|it| it.member == member && it.disk != status.disk);
+            !is_wiped && (is_new(group) || status.uptime_ms < STARTUP_MS_MAX)
+        }
+    };
+    let voters = voters(group);
+    let age_ms = group.no_quorum_ms.or(group.replicas.iter().map(|(_, it)| it.quorum_missing_ms).max());
+    age_ms.is_none_or(|age_ms| age_ms < ELECTION_MS_MAX)
+        && 2 * voters.iter().filter(can_vote).count() > voters.len()
 }
 
 /// Returns the node and the member id of each voter. The Raft membership decides, because the registry is
