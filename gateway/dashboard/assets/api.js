@@ -7,11 +7,13 @@ const TIMEOUT_MS = 30_000;
 
 const RECONNECT_MS = 1000;
 
-/** A failed request. `status` is the HTTP status, or 0 if the node did not answer. */
+/** A failed request. `status` is the HTTP status, or 0 if the node did not answer. `code` is the node's, if it did. */
 export class ApiError extends Error {
-  constructor(status, message) {
+  constructor(status, message, code) {
     super(message);
     this.status = status;
+    // A proxy may fail after the node has applied a write.
+    this.isOutcomeUnknown = code ? code === "OUTCOME_UNKNOWN" : status === 0 || status >= 500;
   }
 }
 
@@ -29,13 +31,10 @@ function authorization() {
   return hasToken() ? { Authorization: `Bearer ${sessionStorage.getItem(TOKEN)}` } : {};
 }
 
-/**
- * Returns the headers and body of a successful response, and throws an `ApiError` otherwise. The request's body is
- * `json`, or `body` if that is already JSON text.
- */
-export async function request(method, path, options = {}) {
-  const { json, body = JSON.stringify(json), timeoutMs = TIMEOUT_MS } = options;
-  const headers = { ...authorization(), ...options.headers };
+/** Returns the headers and body of a successful response, and throws an `ApiError` otherwise. */
+export async function request(method, path, { json, timeoutMs = TIMEOUT_MS } = {}) {
+  const body = JSON.stringify(json);
+  const headers = authorization();
   if (body !== undefined) headers["Content-Type"] = "application/json";
   let response, bytes;
   try {
@@ -46,7 +45,7 @@ export async function request(method, path, options = {}) {
     const outcome = method === "GET" ? "" : " The request may still have taken effect.";
     throw new ApiError(0, `The node at ${location.host} did not answer.${outcome}`);
   }
-  if (!response.ok) throw new ApiError(response.status, errorMessage(response.status, bytes));
+  if (!response.ok) throw refusal(response.status, bytes);
   return { headers: response.headers, bytes };
 }
 
@@ -66,7 +65,7 @@ export async function streamEvents(path, signal, onEvent) {
     try {
       const response = await fetch(path, { headers: { ...authorization(), ...position }, signal, cache: "no-store" });
       const { ok, status } = response;
-      if (!ok) throw new ApiError(status, errorMessage(status, await response.arrayBuffer()));
+      if (!ok) throw refusal(status, await response.arrayBuffer());
       for await (const { event, id, data } of messages(response.body)) {
         if (id) position["Last-Event-ID"] = id;
         if (data) onEvent(event, JSON.parse(data));
@@ -95,11 +94,12 @@ function parseJson(bytes) {
   return JSON.parse(new TextDecoder().decode(bytes));
 }
 
-function errorMessage(status, bytes) {
+function refusal(status, bytes) {
   const fallback = `The request failed with HTTP status ${status}.`;
   try {
-    return parseJson(bytes).error ?? fallback;
+    const { error = fallback, code } = parseJson(bytes);
+    return new ApiError(status, error, code);
   } catch {
-    return fallback; // A proxy's error page is not JSON.
+    return new ApiError(status, fallback); // A proxy's error page is not JSON.
   }
 }

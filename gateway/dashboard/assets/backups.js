@@ -3,7 +3,7 @@
 import { cancelBackup, startBackup } from "./actions.js";
 import { h } from "./dom.js";
 import { bytes, capitalize, count, dateTime, duration, latency, sentence, time } from "./format.js";
-import { badge, bar, button, callout, card, empty, facts, phases } from "./widgets.js";
+import { badge, bar, button, callout, card, empty, facts, phases, prose } from "./widgets.js";
 
 /** The states of a job that succeeds, in order. */
 const STATES = ["init", "setup", "dump", "upload", "done"];
@@ -16,6 +16,32 @@ const isActive = (job) => !(job.state in OUTCOMES);
 export function activeBackup({ migrations, admin, now_ms }) {
   const job = migrations?.find(isActive);
   return job && card({ id: "active-backup", title: "Backup in progress" }, jobItem(job, admin, now_ms));
+}
+
+/** The backup schedule, for admins. */
+export function schedule({ schedule, admin, now_ms }) {
+  const head = { id: "schedule", title: "Schedule" };
+  if (!admin) return null;
+  if (!schedule) {
+    const hint = "No backups are scheduled. Set a schedule with `flotilla backup schedule URL`.";
+    return card(head, h("p", { class: "job muted" }, h("span", null, prose(hint))));
+  }
+  const { url, interval_ms, keep, kept, last_at, next_at, error } = schedule;
+  return card(
+    head,
+    h(
+      "div",
+      { class: "job" },
+      h("div", { class: "job-head" }, h("code", null, url)),
+      error && callout("warning", `The last attempt failed: ${error}`),
+      facts([
+        ["Every", duration(interval_ms)],
+        ["Next", next_at === null ? "Running" : next_at <= now_ms ? "Due now" : dateTime(next_at)],
+        ["Last", last_at === null ? "None yet" : dateTime(last_at)],
+        ["Kept", `${count(kept)} of ${count(keep)}`],
+      ]),
+    ),
+  );
 }
 
 /** The cards for the continuous backup that the cluster writes or follows, and for its cutover. */
@@ -83,12 +109,9 @@ export function backups({ migrations, admin, now_ms }) {
 
   const isBusy = migrations.some(isActive);
   const tools = button("Back up…", () => isBusy || startBackup(), { class: "primary", "aria-disabled": isBusy });
-  const hint = "Take one now, or schedule them with `flotilla backup schedule`.";
   return card(
     { ...head, tools },
-    migrations.length === 0
-      ? empty("There are no backups", hint)
-      : migrations.map((job) => jobItem(job, admin, now_ms)),
+    migrations.length === 0 ? empty("There are no backups") : migrations.map((job) => jobItem(job, admin, now_ms)),
   );
 }
 

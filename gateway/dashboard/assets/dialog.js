@@ -13,7 +13,8 @@ let current;
 
 /**
  * Asks the user to confirm an action. `run` gets the values of `fields` by name, and returns a sentence for the
- * notice. If it throws, the dialog stays open and shows the error.
+ * notice. If it throws, the dialog stays open with what the user has typed, and shows the error and its `details`.
+ * The options or an error may offer an `other` action, with its own `verb` and `run`.
  */
 export function confirmAction(options) {
   current = options;
@@ -23,39 +24,50 @@ export function confirmAction(options) {
 }
 
 function render(options, { busy = false, error }) {
-  const { title, text, fields, verb, danger } = options;
+  const { title, subject, text, fields, verb, danger } = options;
+  const other = error?.other ?? options.other;
+  const start = (form, run) => busy || submit(options, run, Object.fromEntries(new FormData(form)));
   const onsubmit = (event) => {
     event.preventDefault();
-    if (!busy) submit(options, Object.fromEntries(new FormData(event.target)));
+    start(event.target, options.run);
+  };
+  const runOther = ({ target: { form } }) => (other.ignoresFields || form.reportValidity()) && start(form, other.run);
+  // In a textarea, Enter alone starts a line.
+  const onkeydown = ({ key, ctrlKey, metaKey, target, currentTarget }) => {
+    if (key === "Enter" && (ctrlKey || metaKey) && target.tagName === "TEXTAREA") currentTarget.requestSubmit();
   };
   const confirm = { type: "submit", class: danger ? "danger" : "primary", "aria-disabled": busy };
   const form = h(
     "form",
-    { onsubmit },
+    { onsubmit, onkeydown },
     h("h2", { id: "dialog-title" }, title),
-    h("p", { class: "muted" }, prose(text)),
+    subject,
+    text && h("p", { class: "muted" }, prose(text)),
     fields,
-    error && errorBox(error),
+    error && errorBox(error.message),
+    error?.details,
     h(
       "div",
       { class: "buttons" },
       button("Close", () => dialog.close()),
+      other && button(other.verb, runOther, { "aria-disabled": busy }),
       h("button", confirm, busy ? "Working…" : verb),
     ),
   );
   patch(dialog, [form]);
+  if (error) dialog.querySelector("[role=alert]").scrollIntoView({ block: "nearest" });
 }
 
-async function submit(options, values) {
+async function submit(options, run, values) {
   // The user may close the dialog, and open another, while the request is in flight.
   const isOpen = () => dialog.open && current === options;
   render(options, { busy: true });
   try {
-    const message = await options.run(values);
+    const message = await run(values);
     if (isOpen()) dialog.close();
     notify("ok", message);
   } catch (error) {
-    if (isOpen()) render(options, { error: error.message });
+    if (isOpen()) render(options, { error });
     else notify("critical", error.message);
   }
 }

@@ -12,12 +12,16 @@ const filter = new Filter("Filter the groups");
 
 const isDown = ({ role }) => role === "unreachable" || role === "stopped";
 
-function statusOf(group) {
+/** `isRoutine` says whether a routine operation explains the group's missing replicas or its freeze. */
+function statusOf(group, isRoutine) {
+  if (group.electing) return { tone: "info", label: "Electing" };
   if (!group.has_quorum) return { tone: "critical", label: "No quorum" };
   if (group.leader == null) return { tone: "warning", label: "Leader unreachable" };
   if (group.fenced) return { tone: "critical", label: "Fenced" };
-  if (group.frozen) return { tone: "warning", label: "Frozen" };
-  if (group.replicas.some(isDown)) return { tone: "warning", label: "Replica down" };
+  if (group.frozen) return { tone: isRoutine ? "info" : "warning", label: "Frozen" };
+  const isExpected = ({ role }) => role === "stopped" && (isRoutine || group.changing);
+  if (group.replicas.some((replica) => isDown(replica) && !isExpected(replica)))
+    return { tone: "warning", label: "Replica down" };
   if (group.changing) return { tone: "info", label: "Changing replicas" };
   return group.state === "live" ? { tone: "ok", label: "Available" } : { tone: "info", label: capitalize(group.state) };
 }
@@ -66,11 +70,12 @@ export function groups(overview) {
   return view(overview, filter.text);
 }
 
-const view = memo(({ groups, admin }) => {
+const view = memo(({ groups, shards, problems, admin }) => {
   const head = { id: "groups", title: "Groups" };
   if (groups.length === 0) return card(head, empty("No groups are known", "The problems above say why."));
-  const rows = worstFirst(groups.map((group) => ({ ...group, status: statusOf(group) })));
-  // The controller has no config and no shards. Nor has a group of which no replica is reachable, as far as is known.
+  const routine = new Set(problems.filter(({ in_progress }) => in_progress).flatMap(({ groups }) => groups));
+  const rows = worstFirst(groups.map((group) => ({ ...group, status: statusOf(group, routine.has(group.gid)) })));
+  // The controller has no config and no data. That of a group of which no replica is reachable is unknown.
   const data = (field, format) => (group) => format(group.config == null ? null : group[field]);
   const columns = [
     { title: "Group", cell: ({ gid }) => h("strong", null, groupName(gid)) },
@@ -83,7 +88,11 @@ const view = memo(({ groups, admin }) => {
     },
     { title: "Lag (entries)", class: "number wide", cell: largestLag },
     { title: "Term", class: "number wide", cell: ({ term }) => count(term) },
-    { title: "Shards", class: "number wide", cell: data("shards", count) },
+    {
+      title: "Shards",
+      class: "number",
+      cell: (group) => count(group.gid !== 0 && shards.length > 0 ? group.owned_shards : null),
+    },
     { title: "Keys", class: "number wide", cell: data("keys", count) },
     { title: "Size", class: "number wide", cell: data("bytes", bytes) },
     { title: "Oldest lock", class: "number wide", cell: oldestLock },

@@ -19,8 +19,10 @@ export function clusterState(overview, isOutdated) {
   if (isOutdated) return { tone: "neutral", label: "Unknown" };
   if (isOutsideCluster(overview)) return { tone: "warning", label: "No cluster" };
   if (problems.some(({ severity }) => severity === "critical")) return { tone: "critical", label: "Critical" };
-  if (problems.length === 1 && problems[0].kind === "standby") return { tone: "ok", label: "Standby" };
-  return problems.length > 0 ? { tone: "warning", label: "Degraded" } : { tone: "ok", label: "Healthy" };
+  if (problems.some(({ advisory, in_progress }) => !advisory && !in_progress))
+    return { tone: "warning", label: "Degraded" };
+  if (problems.some(({ in_progress }) => in_progress)) return { tone: "info", label: "In progress" };
+  return { tone: "ok", label: problems.some(({ kind }) => kind === "standby") ? "Standby" : "Healthy" };
 }
 
 /** Reports that polls fail. `overview` is the last one that arrived, if any. */
@@ -52,8 +54,9 @@ function headline(tone, overview) {
   if (tone === "neutral") return "The cluster's health is unknown";
   if (isOutsideCluster(overview)) return "This node is not part of a cluster";
   if (tone === "ok") return "The cluster is healthy";
+  if (tone === "info") return "A routine operation is in progress";
   const critical = problems.filter(({ severity }) => severity === "critical").length;
-  const warnings = problems.length - critical;
+  const warnings = problems.filter(({ in_progress }) => !in_progress).length - critical;
   const parts = [critical > 0 && plural(critical, "critical problem"), warnings > 0 && plural(warnings, "warning")];
   return `The cluster has ${parts.filter(Boolean).join(" and ")}`;
 }
@@ -93,11 +96,16 @@ function problemList({ problems, now_ms }) {
   );
 }
 
-function problem({ kind, severity, message, next_step, since_ms }, nowMs) {
+function problemBadge({ severity, advisory, in_progress }) {
+  if (in_progress) return badge("info", "Routine");
+  return badge(severity, severity === "critical" ? "Critical" : advisory ? "Advisory" : "Warning");
+}
+
+function problem({ kind, message, next_step, since_ms, ...urgency }, nowMs) {
   return h(
     "li",
     { "data-kind": kind },
-    badge(severity, severity === "critical" ? "Critical" : "Warning"),
+    problemBadge(urgency),
     h(
       "div",
       null,
@@ -118,7 +126,7 @@ function totals({ nodes, groups, shards, traffic }) {
     "dl",
     { class: "totals" },
     share("Nodes up", nodes, (node) => node.reachable, "warning"),
-    share("Groups with quorum", groups, (group) => group.has_quorum, "critical"),
+    share("Groups with quorum", groups, (group) => group.has_quorum || group.electing, "critical"),
     share("Shards served", shards, isAvailable, "critical"),
     total("Keys", [atLeast, sum("keys") < 1e7 ? count(sum("keys")) : compact(sum("keys"))]),
     total("Data", [atLeast, bytes(sum("bytes"))]),

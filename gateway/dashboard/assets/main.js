@@ -1,7 +1,7 @@
 // The entry point. It polls `/api/overview`, and renders the page that the URL's fragment names from the newest reply.
 
 import { hasToken, requestJson, setToken } from "./api.js";
-import { activeBackup, backups, continuousBackup } from "./backups.js";
+import { activeBackup, backups, continuousBackup, schedule } from "./backups.js";
 import { charts } from "./charts.js";
 import { classes, h, mount, redraw } from "./dom.js";
 import { events, recentEvents } from "./events.js";
@@ -21,7 +21,11 @@ const POLL_TIMEOUT_MS = 10_000;
 
 const PAGES = [
   { id: "overview", title: "Overview", view: overviewPage },
-  { id: "backups", title: "Backups", view: (overview) => [continuousBackup(overview), backups(overview)] },
+  {
+    id: "backups",
+    title: "Backups",
+    view: (overview) => [schedule(overview), continuousBackup(overview), backups(overview)],
+  },
   { id: "events", title: "Events", view: events },
   { id: "keys", title: "Keys", view: keys, open: openKeys },
 ];
@@ -88,22 +92,24 @@ async function poll() {
     failure = error;
   }
   isPolling = false;
-  if (needsToken()) {
+  if (needsToken() && previous) {
+    // A reload discards every dialog, key and value of a user who has lost access. The first poll then says why.
+    return location.reload();
+  } else if (needsToken()) {
     refusal = hasToken() ? failure.message : null;
-    overview = null;
     setToken(null);
   } else {
     pollTimer = setTimeout(poll, POLL_INTERVAL_MS);
   }
   if (previous && overview) recordArrivals(previous, overview);
-  else if (overview) currentPage().open?.();
+  else if (overview) currentPage().open?.(overview);
   redraw();
 }
 
 applyTheme();
 mount(document.getElementById("app"), app);
 addEventListener("hashchange", () => {
-  if (overview) currentPage().open?.();
+  if (overview) currentPage().open?.(overview);
   redraw();
   scrollTo(0, 0);
 });

@@ -57,7 +57,7 @@ const view = memo(({ nodes, groups, admin }) => {
     { title: "Replicas", class: "number", cell: ({ replicas }) => count(replicas) },
     { title: "Leaders", class: "number", cell: ({ leaders }) => count(leaders) },
     { title: "Requests/s", class: "number wide", cell: ({ requests_per_second }) => count(requests_per_second) },
-    { title: "CPU", class: "number wide", cell: cpu },
+    { title: "CPU", class: "number", cell: cpu },
     { title: "Memory", class: "number wide", cell: ({ memory_bytes }) => bytes(memory_bytes) },
     { title: "Storage", class: "number wide", cell: ({ storage_bytes }) => bytes(storage_bytes) },
     { title: "Disk", class: "indented wide", cell: disk },

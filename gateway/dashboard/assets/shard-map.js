@@ -21,9 +21,9 @@ let colorBy = "Owner";
 /** The number of the selected shard, or null. */
 let selected = null;
 
-/** During a handoff, requests wait briefly instead of failing, so it is not shown as an outage. */
+/** During a handoff or an election, requests wait briefly instead of failing, so it is not shown as an outage. */
 export function isAvailable(shard) {
-  return shard.served || shard.in_cutover;
+  return shard.served || shard.in_cutover || shard.waiting;
 }
 
 export function shardMap(overview) {

@@ -10,8 +10,9 @@
 //! once a second however many are, or less often in a cluster of more than 100 nodes.
 //!
 //! The page is the plain HTML, CSS and JavaScript in `assets/`, which is compiled into the binary. It reads
-//! keys through the gateway's `/v1`, and starts backups through `/api/cloud-migration`. The routes must be
-//! behind the authorisation layer, whose table states who may use each.
+//! and changes keys through `/api/databases`, watches them through the gateway's `/v1`, and starts backups
+//! through `/api/cloud-migration`. The routes must be behind the authorisation layer, whose table states who
+//! may use each.
 
 mod actions;
 mod assets;
@@ -78,7 +79,7 @@ pub fn routes(node: u64, gateway: Gateway, redis: RedisServer, host: Arc<dyn Hos
         .route("/assets/{name}", get(assets::file))
         .route("/api/overview", get(overview::serve))
         .route("/api/databases/{database}/keys", get(databases::keys))
-        .route("/api/databases/{database}/preview", get(databases::preview))
+        .route("/api/databases/{database}/key", get(databases::read).post(databases::change))
         .route("/api/move", post(actions::move_shard))
         .route("/api/cancel-move", post(actions::cancel_move))
         .route("/api/transfer-leader", post(actions::transfer_leader))

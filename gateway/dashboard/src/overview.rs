@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use crate::Dashboard;
 use crate::collector::Collection;
+use crate::databases::readable_prefixes;
 use crate::traffic::{Point, rounded};
 
 #[derive(Serialize)]
@@ -29,7 +30,9 @@ struct Overview<'a> {
     /// `None` on a cluster without access control.
     user: Option<&'a str>,
     admin: bool,
-    problems: &'a [Problem],
+    /// The prefixes of the keys that the user may read. `None` for an admin.
+    readable: Option<Vec<Value>>,
+    problems: Vec<ShownProblem<'a>>,
     config: Option<u64>,
     nodes: Vec<Value>,
     groups: &'a [GroupHealth],
@@ -41,7 +44,15 @@ struct Overview<'a> {
     /// Only for admins, because events and migrations quote paths, errors and the locations of backups.
     events: Option<Vec<Value>>,
     migrations: Option<Value>,
+    schedule: Option<Value>,
     continuous: Option<Value>,
+}
+
+#[derive(Serialize)]
+struct ShownProblem<'a> {
+    #[serde(flatten)]
+    problem: &'a Problem,
+    advisory: bool,
 }
 
 #[derive(Serialize)]
@@ -77,13 +88,16 @@ fn render(dashboard: &Dashboard, caller: &Caller, collection: &Collection) -> Re
     let events = collection.events.iter().map(|(node, it)| {
         json!({ "at_ms": it.at_ms, "node": node, "level": it.level, "event": it.event, "message": it.message })
     });
+    let problems =
+        health.problems.iter().map(|problem| ShownProblem { problem, advisory: problem.kind.is_advisory() });
     let overview = Overview {
         now_ms: view.now_ms,
         node: dashboard.node,
         cluster: &view.cluster,
         user: Some(caller.name()).filter(|name| !name.is_empty()),
         admin,
-        problems: &health.problems,
+        readable: (!admin).then(|| readable_prefixes(caller)),
+        problems: problems.collect(),
         config: view.config.as_ref().map(|config| config.num),
         nodes: view.nodes.iter().map(|probed| node(view, probed, collection)).collect(),
         groups: &health.groups,
@@ -94,6 +108,7 @@ fn render(dashboard: &Dashboard, caller: &Caller, collection: &Collection) -> Re
         traffic: &collection.traffic,
         events: admin.then(|| events.collect()),
         migrations: admin.then(|| dashboard.host.migrations()),
+        schedule: view.backups.as_ref().filter(|_| admin).and_then(schedule),
         continuous: view.backups.as_ref().filter(|_| admin).map(continuous),
     };
     Json(overview).into_response()
@@ -117,6 +132,22 @@ fn scheduler(view: &ClusterView) -> Value {
         "shard_balancing": status.map(|it| &it.shard_balancing),
         "shard_balancing_is_manual": status.map(|it| it.shard_balancing_is_manual),
     })
+}
+
+/// Describes the backup schedule, if there is one.
+fn schedule(response: &GetBackupsResponse) -> Option<Value> {
+    let backups = response.backups.as_ref()?;
+    let schedule = backups.schedule.as_ref()?;
+    let failure = backups.last_failure.as_ref().filter(|_| backups.failures > 0);
+    Some(json!({
+        "url": schedule.url(),
+        "interval_ms": schedule.interval_ms,
+        "keep": schedule.keep,
+        "kept": backups.kept.len(),
+        "last_at": backups.kept.last().map(|record| record.taken_ms),
+        "next_at": (backups.running == 0).then(|| backups.next_attempt_ms()),
+        "error": failure.map(|failure| &failure.message),
+    }))
 }
 
 /// Describes the continuous backup that the cluster writes or follows, and its cutover.

@@ -79,7 +79,7 @@ def drain(page):
     button(page, "Drain node 3").click()
     button(page, "Drain node").click()
     expect(page.locator("dialog").get_by_role("alert")).to_contain_text("no other node can take", ignore_case=True)
-    for gid in (0, 1, 2):
+    for gid in (0, 1, 2, 3):
         flotilla("ctl", "remove-replica", gid, 3, "--force", "--wait")
     confirm(page, "Drain node")
     expect(row(page, "nodes", "Node 3")).to_contain_text("Draining")
@@ -111,11 +111,29 @@ def backups(page):
     go_to(page, "Backups")
     expect(page.locator(".job .badge")).to_have_text(["Cancelled", "Done"])
 
+    expect(page.locator("#schedule")).to_contain_text("No backups are scheduled")
+    flotilla("backup", "schedule", f"file://{DIR}/scheduled", "--every", "6h", "--keep", "3")
+    expect(page.locator("#schedule")).to_contain_text(re.compile("/scheduled.*Every6 h.*of 3"))
+
+
+def join_is_no_outage(page, overviews):
+    flotilla("ctl", "join", "3=1,2,3", "--wait")
+    expect(row(page, "groups", "Group 3").locator(".badge")).to_have_text("Available")
+    # On a busy host, a node may miss a probe, and an election may really last.
+    for overview in (response.json() for response in overviews.copy()):
+        if all(node["reachable"] for node in overview["nodes"]):
+            for problem in overview["problems"]:
+                if problem["kind"] in ("no_quorum", "shards_unserved") and not problem["in_progress"]:
+                    assert problem["since_ms"] and overview["now_ms"] - problem["since_ms"] >= 5000, problem
+
 
 with chromium() as browser, dashboard(browser) as page:
     expect(page.locator("#state")).to_have_text("Healthy")
+    overviews = []
+    page.on("requestfinished", lambda it: it.url.endswith("/api/overview") and overviews.append(it.response()))
     shard_moves(page)
     charts_show_the_writes(page)
     leader_transfer(page)
+    join_is_no_outage(page, overviews)
     drain(page)
     backups(page)

@@ -33,6 +33,7 @@ def quorum_is_lost(page):
     expect(total(page, "Shards served")).to_have_text("0 of 10")
     expect(page.get_by_role("option", name="not served")).to_have_count(10)
     expect(row(page, "groups", "Group 1")).to_contain_text("No quorum")
+    expect(row(page, "groups", "Group 1").locator("td").nth(6)).to_have_text("5")
     expect(button(page, "Drain node 3")).to_have_attribute("aria-disabled", "true")
     go_to(page, "Events")
     expect(page.locator("#event-list tr", has_text="quorum_lost").first).to_be_visible()

@@ -2,16 +2,17 @@
 
 import pathlib
 
+import editing
 import harness
 import redis
-from harness import URLS, button, chromium, confirm, dashboard, expect, flotilla, go_to, put, row, shards_of, total
+from harness import URLS, button, chromium, dashboard, expect, flotilla, go_to, put, row, shards_of, total
 
 MARKUP = "\"'><img id=injected src=//example.invalid/x onerror=alert(1)><script>alert(1)</script>"
 
 
 def open_key(page, shown_as):
     button(page.locator(".key-list"), shown_as).click()
-    expect(page.locator(".key-name")).to_have_text(shown_as)
+    expect(page.locator("#value .key-name")).to_have_text(shown_as)
     return page.locator("#value pre")
 
 
@@ -33,7 +34,7 @@ def keys_and_values_are_only_text(page):
     assert pathlib.Path(download.value.path()).read_bytes() == b"x" * 100_000
 
 
-def watch_shows_a_transaction_and_keeps_the_open_value_current(page):
+def watch_shows_changes_and_keeps_the_open_value_current(page):
     put("live/a", b"first")
     page.get_by_label("Prefix or key").fill("live/")
     page.keyboard.press("Enter")
@@ -43,27 +44,10 @@ def watch_shows_a_transaction_and_keeps_the_open_value_current(page):
     put("unwatched", b"")
     put("live/a", b"second")
     expect(page.locator("#value pre")).to_have_text("second")
-
-    def run(edit):
-        button(page, "Transaction…").click()
-        editor = page.get_by_label("Transaction in JSON")
-        editor.fill(edit(editor.input_value()))
-        confirm(page, "Run transaction")
-
-    run(lambda text: text.replace('"second"}', '"third"}, {"op": "put", "key": "live/b", "value": "", "ttl_ms": 1}'))
-    expect(page.locator("#txn-result pre")).to_contain_text('"succeeded":true')
-    expect(page.locator("#value pre")).to_have_text("third")
+    flotilla("put", "live/b", "", "--ttl", "1ms")
     changes = page.locator("#changes tbody tr")
     expect(changes.filter(has_text="live/b")).to_contain_text(["Expired", "Put"])
-    expect(changes).to_have_count(4)
-
-    def after_another_write(text):
-        put("live/a", b"fourth")
-        return text
-
-    run(after_another_write)
-    expect(page.locator("#txn-result pre")).to_contain_text('"succeeded":false')
-    expect(page.locator("#value pre")).to_have_text("fourth")
+    expect(changes).to_have_count(3)
     button(page, "Stop watching").click()
     expect(page.locator("#changes")).to_have_count(0)
 
@@ -134,7 +118,23 @@ def narrow_screen_needs_no_horizontal_scrolling(page):
         go_to(page, name)
         expect(page.locator(content).first).to_be_visible()
         assert page.evaluate("document.documentElement.scrollWidth") <= 360, name
+    page.set_viewport_size({"width": 768, "height": 1024})
+    expect(page.locator("#nodes").get_by_role("columnheader", name="CPU")).to_be_visible()
     page.set_viewport_size({"width": 1280, "height": 720})
+
+
+def only_a_problem_that_needs_attention_is_an_alarm(page):
+    # A single node has an advisory warning.
+    expect(page.locator('.problems li[data-kind="no_redundancy"] .badge')).to_have_text("Advisory")
+    expect(page.locator("#state")).to_have_text("Healthy")
+    overview = page.request.get(f"{URLS[1]}/api/overview").json()
+    overview["groups"][1].update(has_quorum=False, electing=True, leader=None)
+    overview["problems"][0].update(kind="electing", advisory=False, in_progress=True, groups=[1])
+    page.route("**/api/overview", lambda route: route.fulfill(json=overview))
+    expect(page.locator("#state")).to_have_text("In progress")
+    expect(row(page, "groups", "Group 1").locator(".badge")).to_have_text("Electing")
+    expect(page.locator("#health .critical")).to_have_count(0)
+    page.unroute("**/api/overview")
 
 
 def large_cluster_with_hostile_messages(page):
@@ -210,11 +210,13 @@ def browser_enforces_the_security_policy(browser):
 with chromium() as browser:
     with dashboard(browser) as page:
         keys_and_values_are_only_text(page)
-        watch_shows_a_transaction_and_keeps_the_open_value_current(page)
+        watch_shows_changes_and_keeps_the_open_value_current(page)
         collections_and_databases_are_shown(page)
+        editing.run(page)
         keys_are_listed_in_pages(page)
         keyboard_moves_a_shard_and_keeps_the_focus(page)
         theme_follows_the_system_until_the_user_chooses(page)
         narrow_screen_needs_no_horizontal_scrolling(page)
+        only_a_problem_that_needs_attention_is_an_alarm(page)
         large_cluster_with_hostile_messages(page)
     browser_enforces_the_security_policy(browser)

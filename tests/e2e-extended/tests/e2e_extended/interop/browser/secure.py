@@ -42,17 +42,29 @@ def user_sees_status_and_own_keys(page, token):
         go_to(page, name)
         expect(page.get_by_text(f"Only admins can see {name.lower()}")).to_be_visible()
     go_to(page, "Keys")
-    expect(page.get_by_text("Enter a prefix that your roles allow")).to_be_visible()
-    page.get_by_label("Prefix or key").fill("shop/")
-    button(page, "List").click()
+    expect(page.locator("#readable")).to_have_text("You may readshop/")
     button(page, "shop/cart").click()
     expect(page.locator("#value pre")).to_have_text("apples")
+    expect(page.get_by_role("alert")).to_have_count(0)
+    expect(button(page, "Edit…")).to_have_count(0)
+    key = f"{URLS[1]}/api/databases/0/key?key="
+    version = page.request.get(f"{key}shop/cart", headers=headers).json()["version"]
+    delete = {"op": "delete", "version": version}
+    assert page.request.post(f"{key}shop/cart", headers=headers, data=delete).status == 403
+    assert page.request.get(f"{key}other", headers=headers).status == 403
+    button(page, "New…").click()
+    page.get_by_role("textbox", name="Value").fill("pears")
+    button(page, "Create").click()
+    expect(page.locator("dialog").get_by_role("alert")).to_contain_text(re.compile("may not.*Nothing was saved"))
 
 
 def disabled_user_is_signed_out(page):
     flotilla("user", "disable", "shop")
     expect(page.get_by_label("Token")).to_be_visible()
-    expect(page.get_by_text("apples")).to_have_count(0)
+    expect(page.get_by_role("alert")).to_be_visible()
+    expect(page.locator("dialog")).to_be_hidden()
+    expect(page.locator("textarea")).to_have_count(0)
+    assert "apples" not in page.content()
 
 
 def admin_acts_and_signs_out(page, token):
