@@ -38,14 +38,14 @@ pub struct WatchArgs {
     #[arg(conflicts_with_all = ["exact_key", "start", "end"])]
     prefix: Option<OsString>,
     /// Watch only this key [default: none]
-    #[arg(long = "exact", value_name = "KEY", allow_hyphen_values = true)]
+    #[arg(long = "exact", value_name = "KEY", allow_negative_numbers = true)]
     #[arg(conflicts_with_all = ["start", "end"])]
     exact_key: Option<OsString>,
     /// Watch only keys from this one on [default: no bound]
-    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+    #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
     start: Option<OsString>,
     /// Watch only keys before this one [default: no bound]
-    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+    #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
     end: Option<OsString>,
     /// Print the existing keys first, unless there is a cursor. If changes are no longer available, print
     /// their shard's keys again instead of failing

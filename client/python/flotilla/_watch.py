@@ -5,6 +5,7 @@ from typing import Self
 
 from . import flotilla_pb2 as pb
 from ._errors import FlotillaError
+from ._results import WatchResponse
 from ._transport import Stream, Transport
 
 
@@ -50,7 +51,7 @@ class Watch:
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> pb.WatchResponse:
+    def __next__(self) -> WatchResponse:
         while (response := self._receive(math.inf)) is not None:
             for event in response.events:
                 if event.more:
@@ -65,7 +66,7 @@ class Watch:
             self._held = response if self._partial_shards else None
             if self._held is None:
                 self._cursor = self._request.cursor
-                return response
+                return WatchResponse._of(response)
         raise StopIteration
 
     def __enter__(self) -> Self:
