@@ -51,6 +51,8 @@ pub enum TxnKind {
     Closure,
     /// A dump.
     Dump,
+    /// A scan whose first page held its whole range, or a count that found no key.
+    Scan,
 }
 
 /// The result of a [`Transaction`].
