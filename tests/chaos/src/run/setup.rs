@@ -227,6 +227,7 @@ pub(crate) fn txn_options(options: &ChaosOptions) -> TxnOptions {
             EVENT_RETENTION_MIN
         },
         uses_gateway: true,
+        marks_transactions: options.old_binary.is_none(),
         ..defaults
     }
 }
