@@ -1,9 +1,10 @@
 //! `POST /v1/txn`, which takes a transaction as JSON.
 //!
-//! A field that is unknown, or that does not suit its operation, is refused. A misspelled condition would
-//! otherwise turn into an unconditional write.
+//! A field that is unknown or null, or that does not suit its operation, is refused. A misspelled condition
+//! would otherwise turn into an unconditional write, and JavaScript writes `NaN` as null.
 
 use std::fmt::{self, Write as _};
+use std::io::Read;
 use std::marker::PhantomData;
 
 use axum::body::Body;
@@ -16,6 +17,7 @@ use flotilla_proto::v1::compare::Expected;
 use flotilla_proto::v1::expire_request::Change;
 use flotilla_proto::v1::operation::Request;
 use flotilla_proto::v1::operation_result::Response as OpResponse;
+use flotilla_resources::user_file;
 use flotilla_types::limits::TXN_OPS_MAX;
 use http::header::CONTENT_TYPE;
 use serde::de::{Error as _, SeqAccess, Visitor};
@@ -43,24 +45,61 @@ struct TxnBody {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with a key and a condition")]
 struct CompareBody {
-    key: Option<String>,
-    key_base64: Option<String>,
-    value: Option<String>,
-    value_base64: Option<String>,
-    version: Option<u64>,
-    exists: Option<bool>,
+    #[serde(default)]
+    key: Field<String>,
+    #[serde(default)]
+    key_base64: Field<String>,
+    #[serde(default)]
+    value: Field<String>,
+    #[serde(default)]
+    value_base64: Field<String>,
+    #[serde(default)]
+    version: Field<u64>,
+    #[serde(default)]
+    exists: Field<bool>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with an op and a key")]
 struct OpBody {
     op: OpName,
-    key: Option<String>,
-    key_base64: Option<String>,
-    value: Option<String>,
-    value_base64: Option<String>,
-    delta: Option<i64>,
-    ttl_ms: Option<u64>,
+    #[serde(default)]
+    key: Field<String>,
+    #[serde(default)]
+    key_base64: Field<String>,
+    #[serde(default)]
+    value: Field<String>,
+    #[serde(default)]
+    value_base64: Field<String>,
+    #[serde(default)]
+    delta: Field<i64>,
+    #[serde(default)]
+    ttl_ms: Field<u64>,
+}
+
+/// An optional field. Unlike `Option`, it tells null from absent.
+#[derive(Default)]
+enum Field<T> {
+    #[default]
+    Absent,
+    Null,
+    Present(T),
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Field<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Option::<T>::deserialize(deserializer)?.map_or(Self::Null, Self::Present))
+    }
+}
+
+impl<T> Field<T> {
+    fn get(self, name: impl fmt::Display) -> Result<Option<T>, Error> {
+        match self {
+            Self::Absent => Ok(None),
+            Self::Null => Err(Error::invalid(format!("{name} is null: give it a value, or omit the field"))),
+            Self::Present(value) => Ok(Some(value)),
+        }
+    }
 }
 
 #[derive(Deserialize, Clone, Copy)]
@@ -103,7 +142,13 @@ pub fn parse_txn(body: &[u8]) -> Result<v1::TxnRequest, Error> {
     let invalid = |error: serde_json::Error| {
         Error::invalid(format!("the body is not a transaction in JSON: {:.300}", error.to_string()))
     };
-    let TxnBody { compares, then, otherwise } = serde_json::from_slice(body).map_err(invalid)?;
+    let mut text = String::with_capacity(body.len());
+    // Windows PowerShell writes UTF-16, or UTF-8 with a byte order mark.
+    user_file::decode(body).read_to_string(&mut text).map_err(|_| {
+        Error::invalid("the body is not valid UTF-8: send binary data as key_base64 or value_base64")
+    })?;
+    let TxnBody { compares, then, otherwise } = serde_json::from_str(&text).map_err(invalid)?;
+    drop(text);
     Ok(v1::TxnRequest {
         compares: convert_each("compares", compares, CompareBody::convert)?,
         then_ops: convert_each("then", then, OpBody::convert)?,
@@ -141,8 +186,8 @@ fn bounded_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D)
 }
 
 /// Returns the bytes of the field `name` or `name_base64`, if either is present.
-fn decode(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Bytes>, Error> {
-    match (text, base64) {
+fn decode(name: &str, text: Field<String>, base64: Field<String>) -> Result<Option<Bytes>, Error> {
+    match (text.get(name)?, base64.get(format_args!("{name}_base64"))?) {
         (text, None) => Ok(text.map(Bytes::from)),
         (None, Some(base64)) => match STANDARD.decode(base64) {
             Ok(bytes) => Ok(Some(bytes.into())),
@@ -154,13 +199,14 @@ fn decode(name: &str, text: Option<String>, base64: Option<String>) -> Result<Op
     }
 }
 
-fn decode_key(text: Option<String>, base64: Option<String>) -> Result<Bytes, Error> {
+fn decode_key(text: Field<String>, base64: Field<String>) -> Result<Bytes, Error> {
     decode("key", text, base64)?.ok_or_else(|| Error::invalid("it has no key: set key or key_base64"))
 }
 
 impl CompareBody {
     fn convert(self) -> Result<v1::Compare, Error> {
-        let expected = match (decode("value", self.value, self.value_base64)?, self.version, self.exists) {
+        let value = decode("value", self.value, self.value_base64)?;
+        let expected = match (value, self.version.get("version")?, self.exists.get("exists")?) {
             (Some(value), None, None) => Expected::ExpectedValue(value),
             (None, Some(version), None) => Expected::ExpectedVersion(version),
             (None, None, Some(true)) => Expected::ExpectedExists(true),
@@ -175,11 +221,13 @@ impl OpBody {
     fn convert(self) -> Result<v1::Operation, Error> {
         let key = decode_key(self.key, self.key_base64)?;
         let idempotency_key = String::new();
-        if self.ttl_ms == Some(0) {
+        let delta = self.delta.get("delta")?;
+        let ttl_ms = self.ttl_ms.get("ttl_ms")?;
+        if ttl_ms == Some(0) {
             return Err(Error::invalid("ttl_ms is 0: use at least 1"));
         }
-        let ttl_ms = self.ttl_ms.unwrap_or(0);
-        let request = match (self.op, decode("value", self.value, self.value_base64)?, self.delta, ttl_ms) {
+        let ttl_ms = ttl_ms.unwrap_or(0);
+        let request = match (self.op, decode("value", self.value, self.value_base64)?, delta, ttl_ms) {
             (OpName::Get, None, None, 0) => Request::Get(v1::GetRequest { key, stale: false }),
             (OpName::Put, Some(value), None, _) => {
                 Request::Put(v1::PutRequest { key, value, ttl_ms, idempotency_key })
@@ -235,5 +283,41 @@ fn result_json(response: OpResponse) -> Value {
         OpResponse::Expire(v1::ExpireResponse { found, ttl_ms, version }) => {
             json!({ "found": found, "ttl_ms": ttl(ttl_ms), "version": version })
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn null_is_refused_in_every_field() {
+        let op = json!({ "op": "increment", "key": "k" });
+        let compare = json!({ "key": "k", "exists": true });
+        for (list, element, fields) in [
+            ("then", op, "key key_base64 value value_base64 delta ttl_ms"),
+            ("compares", compare, "key key_base64 value value_base64 version exists"),
+        ] {
+            assert!(parse_txn(json!({ list: [element] }).to_string().as_bytes()).is_ok());
+            assert!(parse_txn(json!({ list: null }).to_string().as_bytes()).is_err());
+            for field in fields.split(' ') {
+                let mut element = element.clone();
+                element[field] = Value::Null;
+                let error = parse_txn(json!({ list: [element] }).to_string().as_bytes()).unwrap_err();
+                assert!(error.to_string().contains(&format!("{field} is null")), "{error}");
+            }
+        }
+    }
+
+    #[test]
+    fn body_may_have_a_byte_order_mark_and_be_utf16() {
+        let text = r#"{"then": [{"op": "put", "key": "k", "value": "Zoë"}]}"#;
+        let marked = format!("\u{feff}{text}\r\n");
+        let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for body in [marked.as_bytes(), &utf16] {
+            assert_eq!(parse_txn(body).unwrap(), parse_txn(text.as_bytes()).unwrap());
+        }
+        let latin1: Vec<u8> = text.chars().map(|character| character as u8).collect();
+        assert!(parse_txn(&latin1).unwrap_err().to_string().contains("not valid UTF-8"));
     }
 }
