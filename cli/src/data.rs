@@ -22,8 +22,8 @@ use crate::{connect, duration, exit};
 /// The key argument of a command.
 #[derive(clap::Args, Debug)]
 pub struct KeyArgs {
-    /// Key: 1 to 4096 arbitrary bytes
-    #[arg(allow_hyphen_values = true)]
+    /// Key: 1 to 4096 arbitrary bytes. If it starts with a hyphen, put `--` before it
+    #[arg(allow_negative_numbers = true)]
     key: OsString,
 }
 
@@ -41,7 +41,7 @@ pub struct WriteKeyArgs {
 pub struct IdempotencyArgs {
     /// Name for this write, of up to 255 bytes. Repeating the command with the same name within 10 minutes
     /// prints the first result and writes nothing [default: none]
-    #[arg(long, value_name = "NAME", allow_hyphen_values = true)]
+    #[arg(long, value_name = "NAME", allow_negative_numbers = true)]
     idempotency_key: Option<OsString>,
 }
 
@@ -108,6 +108,9 @@ pub struct GetArgs {
     /// Read from any replica instead of doing a linearizable read; the value may be out of date
     #[arg(long)]
     stale: bool,
+    /// Print only the value, without a newline after it
+    #[arg(long)]
+    no_newline: bool,
 }
 
 /// The key and value arguments of `put` and `append`.
@@ -115,8 +118,9 @@ pub struct GetArgs {
 pub struct WriteArgs {
     #[command(flatten)]
     key: WriteKeyArgs,
-    /// Value: up to 8MiB; `-` reads it from stdin
-    #[arg(allow_hyphen_values = true)]
+    /// Value: up to 8MiB; `-` reads it from stdin. If it starts with a hyphen and is not a number, put `--`
+    /// before it
+    #[arg(allow_negative_numbers = true)]
     value: OsString,
 }
 
@@ -132,7 +136,7 @@ pub struct PutArgs {
     if_absent: bool,
     /// Compare and set: set the key only if its value is OLD; otherwise exit with 1. `-` reads OLD from stdin
     /// [default: no condition]
-    #[arg(long, value_name = "OLD", allow_hyphen_values = true, conflicts_with = "if_absent")]
+    #[arg(long, value_name = "OLD", allow_negative_numbers = true, conflicts_with = "if_absent")]
     if_value: Option<OsString>,
     /// Time to live, such as 500ms, 10m or 30d [default: no expiry]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
@@ -160,7 +164,7 @@ pub struct ScanArgs {
     /// Print keys without their values
     #[arg(long)]
     keys_only: bool,
-    /// Print only the number of keys. Like a scan, the count is not atomic
+    /// Print only the number of keys, counted at one instant
     #[arg(long, conflicts_with_all = ["limit", "keys_only", "stale"])]
     count_only: bool,
     /// Read each shard from its newest reachable replica, which needs no quorum and may miss recent writes.
@@ -177,6 +181,7 @@ pub async fn get(global: &GlobalArgs, args: GetArgs) -> Result<()> {
         if args.stale { client.get_stale(key.clone()).await? } else { client.get(key.clone()).await? };
     match found {
         Some(found) if global.json => output::json(&versioned_json(&key, Some(&found))),
+        Some(found) if args.no_newline => output::raw(&[&found.value]),
         Some(found) => output::raw(&[&found.value, b"\n"]),
         None => report_missing(global, &key),
     }

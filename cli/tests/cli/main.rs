@@ -182,12 +182,29 @@ fn reports_endpoint_that_is_not_a_flotilla_node() {
 }
 
 #[test]
-fn values_and_keys_may_begin_with_a_hyphen() {
-    for value in ["-5", "--", "-v", "--nonsense"] {
-        let command = ["put", "-key", value, "--endpoints", CLOSED_ENDPOINT, "--timeout", "100ms"];
-        // Clap takes `--` as the end of the flags, so the number of positional arguments is wrong.
-        let expected = if value == "--" { EXIT_USAGE } else { EXIT_UNREACHABLE };
-        assert_eq!(run(&command).code, expected, "{value}");
+fn misspelt_flag_is_never_data_but_negative_numbers_and_words_after_two_hyphens_are() {
+    let code = |line: &str| {
+        let flags = ["--endpoints", CLOSED_ENDPOINT, "--timeout", "100ms"];
+        run(&flags.into_iter().chain(line.split(' ')).collect::<Vec<_>>()).code
+    };
+    for line in [
+        "put k --tll=5s",
+        "put k -ttl=5s",
+        "put k v --if-value --jsno",
+        "put k v --idempotency-key --json",
+        "append k --jsno",
+        "increment --jsno",
+        "get --stael",
+        "delete --prefx",
+        "ttl --jsno",
+        "expire --keepalive 5s",
+        "txn put k --jsno",
+        "watch --exact --lsit",
+    ] {
+        assert_eq!(code(line), EXIT_USAGE, "{line}");
+    }
+    for line in ["put -1 -2.5", "put -- -key --tll=5s", "put k v --if-value=-x", "put k v --if-value -3"] {
+        assert_eq!(code(line), EXIT_UNREACHABLE, "{line}");
     }
 }
 
