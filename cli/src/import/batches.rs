@@ -18,8 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use flotilla_client::{Client, ClientError, Code, ErrorKind, Op, Ops};
+use flotilla_proto::kv_v1::Put;
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_proto::kv_v1::{Delete, Put};
 use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
 use flotilla_types::{ShardId, shard_of_key};
 use tokio::sync::Semaphore;
@@ -53,7 +53,7 @@ pub struct Totals {
     pub lines: u64,
     /// The size of their keys and values.
     pub bytes: u64,
-    /// The number of further lines, whose keys had expired.
+    /// The number of keys that were skipped, because they had expired.
     pub expired: u64,
 }
 
@@ -75,7 +75,7 @@ pub struct BatchWriter {
 /// What has become of a line.
 enum Outcome {
     Written,
-    /// The line had expired, so its key was deleted.
+    /// The line had expired, so it was skipped.
     Expired,
     Failed(Box<ClientError>),
     /// The line comes after one that has failed.
@@ -185,9 +185,12 @@ impl ShardTask {
         let abandoned = batch.split_off(batch.partition_point(|line| line.number < first_failed));
         abandoned.into_iter().for_each(|line| self.report(line, Outcome::Abandoned));
         let started = Instant::now();
-        let (result, now_ms) = loop {
+        let result = loop {
             let now_ms =
                 u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
+            let expired =
+                batch.extract_if(.., |line| line.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms));
+            expired.for_each(|line| self.report(line, Outcome::Expired));
             let result = match batch.as_slice() {
                 [] => return None,
                 [line] => self.client.execute(operation(line, now_ms)).await.map(drop),
@@ -199,18 +202,12 @@ impl ShardTask {
             let is_full =
                 result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Refused(Code::DiskFull));
             if !is_full || started.elapsed() >= DISK_FULL_WAIT {
-                break (result, now_ms);
+                break result;
             }
             sleep(DISK_FULL_RETRY_DELAY).await;
         };
         match result {
-            Ok(()) => {
-                for line in batch {
-                    let outcome =
-                        if has_expired(&line, now_ms) { Outcome::Expired } else { Outcome::Written };
-                    self.report(line, outcome);
-                }
-            }
+            Ok(()) => batch.into_iter().for_each(|line| self.report(line, Outcome::Written)),
             Err(error) if batch.len() > 1 && !error.is_retryable() && !error.is_indeterminate() => {
                 return Some(batch);
             }
@@ -244,21 +241,11 @@ fn batch_len(lines: &[Line]) -> usize {
     lines.len()
 }
 
-/// Returns the write for `line`. An expired line deletes its key, as it would have by expiring a moment
-/// later.
+/// Returns the write for `line`, which has not expired at `now_ms`.
 fn operation(line: &Line, now_ms: u64) -> Op {
-    let key = line.key.clone();
-    let kind = if has_expired(line, now_ms) {
-        Kind::Delete(Delete { key })
-    } else {
-        let ttl_ms = line.expires_at_ms.map_or(0, |at_ms| at_ms - now_ms);
-        Kind::Put(Put { key, value: line.value.clone(), ttl_ms, ..Put::default() })
-    };
-    Op { kind: Some(kind) }
-}
-
-fn has_expired(line: &Line, now_ms: u64) -> bool {
-    line.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
+    let ttl_ms = line.expires_at_ms.map_or(0, |at_ms| at_ms - now_ms);
+    let put = Put { key: line.key.clone(), value: line.value.clone(), ttl_ms, ..Put::default() };
+    Op { kind: Some(Kind::Put(put)) }
 }
 
 fn payload_bytes(line: &Line) -> u64 {

@@ -3,7 +3,8 @@
 //! A regular file is read twice, first to check it, so that a malformed file changes nothing. Lines with the
 //! same key are written in file order, and other lines in any order. The import stops at the first failed
 //! write, or at the first malformed line of a pipe. It then finishes the earlier lines and reports what was
-//! written. Lines with Redis commands, and a whole Redis, go through [`crate::redis_copy`].
+//! written. A key that has expired is skipped. Lines with Redis commands, and a whole Redis, go through
+//! [`crate::redis_copy`].
 
 mod batches;
 
@@ -18,7 +19,7 @@ use serde_json::json;
 
 use self::batches::{BatchWriter, IN_FLIGHT_MAX, Totals};
 use crate::GlobalArgs;
-use crate::lines::{Format, Line, LineReader, RedisCommand};
+use crate::lines::{Format, Line, LineError, LineReader, RedisCommand, Refusal};
 use crate::progress::Progress;
 use crate::redis_copy::{self, Connection, Sink, Writer};
 use crate::{connect, duration, exit, output, table};
@@ -26,17 +27,21 @@ use crate::{connect, duration, exit, output, table};
 /// Arguments of `flotilla import`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Each line is a key, a tab and a value, in UTF-8. A byte order mark, CRLF and empty lines \
-        are accepted. An optional third column, expires_at_ms=UNIX_TIME_IN_MS, sets the key's expiry time; \
-        if that has passed by this machine's clock, the key is deleted. Keys get new versions.\n\n\
+    after_help = "SOURCE is an export, or a table with a key and a value in each row: TSV or CSV, with \
+        double quotes as spreadsheets write them, in UTF-8 or in UTF-16 with a byte order mark. Empty rows \
+        and a header row of `key` and `value` are skipped. Unless you pass --format, a first row is refused \
+        if it looks like a title or has common column names, such as `id` and `email`. Any other header row \
+        becomes a key, so remove it.\n\n\
+        An optional third column, expires_at_ms=UNIX_TIME_IN_MS, sets the key's expiry time. If that has \
+        passed by this machine's clock, the key is skipped. Keys get new versions.\n\n\
         In an export and with --format escaped, \\\\, \\t, \\n, \\r and \\xNN encode a backslash, a tab, a \
         newline, a carriage return and the byte NN.\n\n\
         A file is checked completely before the first write. A pipe cannot be, so the lines before a \
         malformed one are written. Each batch is retried until --timeout. Importing a file again \
-        completes it, but also overwrites or deletes what clients have written to its keys since.\n\n\
+        completes it, but also overwrites what clients have written to its keys since.\n\n\
         A URL, redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] or rediss:// for TLS, copies all databases \
-        of that server, or the named one, and then compares every key. Stop its writers first. The password \
-        may also be in REDISCLI_AUTH."
+        of that server or of its whole Redis Cluster, or the named database, and then compares every key. \
+        Stop its writers first. The password may also be in REDISCLI_AUTH."
 )]
 pub struct ImportArgs {
     /// Input file, `-` for stdin, or the URL of a Redis server
@@ -45,6 +50,18 @@ pub struct ImportArgs {
     /// How to read a file that `flotilla export` did not write
     #[arg(long, value_enum, default_value_t = Format::Auto)]
     format: Format,
+    /// When copying a Redis again, succeed although the cluster has keys that the Redis lacks
+    #[arg(long)]
+    allow_other_keys: bool,
+}
+
+/// An input whose lines are still to be read.
+struct Input {
+    /// Its name in messages.
+    name: String,
+    lines: LineReader,
+    /// Its size in bytes, if it is a regular file.
+    size: Option<u64>,
 }
 
 /// The state of a running import.
@@ -60,23 +77,23 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs) -> Result<()> {
     if let Some(url) =
         args.file.to_str().filter(|it| it.starts_with("redis://") || it.starts_with("rediss://"))
     {
-        return Box::pin(redis_copy::import::run(global, url)).await;
+        return Box::pin(redis_copy::import::run(global, url, args.allow_other_keys)).await;
     }
-    let (mut lines, size) = open_checked(&args.file, args.format).await?;
+    let Input { name, mut lines, size } = open_checked(&args.file, args.format)?;
     let client = connect::for_many_operations(global, IN_FLIGHT_MAX).await?;
     let started = Instant::now();
     let batches = BatchWriter::new(client, Progress::bytes(size));
     let mut import = Importer { global, batches, redis: None };
-    let read_result = Box::pin(import.send_lines(&mut lines)).await;
+    let sent = Box::pin(import.send_lines(&mut lines)).await;
     import.batches.flush().await;
-    let read_result = read_result?;
-    import.flush_commands().await?;
-    import.check_result(&lines, read_result)?;
-    if let Some(refused @ 1..) = import.redis.as_ref().map(|writer| writer.refused) {
-        return Err(exit::failure(format!("{refused} keys could not be imported, and are named above")));
+    let refusal = sent?;
+    match &mut import.redis {
+        // The last collection may lack lines.
+        Some(writer) if refusal.is_some() => writer.abandon_last_key().await?,
+        _ => import.flush_commands().await?,
     }
+    import.check_result(&name, refusal)?;
     if let Some(shards) = lines.missing_shards() {
-        let name = lines.name();
         output::stderr_line(format_args!(
             "warning: {name} is an incomplete export; missing shards: {shards}"
         ));
@@ -84,42 +101,50 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs) -> Result<()> {
     import.print_summary(started.elapsed())
 }
 
-/// Opens `path`, or stdin for `-`. If that is a regular file, checks all its lines and also returns its size.
-async fn open_checked(path: &Path, format: Format) -> Result<(LineReader, Option<u64>)> {
+/// Opens `path`, or stdin for `-`. If that is a regular file, checks all its lines.
+fn open_checked(path: &Path, format: Format) -> Result<Input> {
     let (name, file) = match path == Path::new("-") {
         true => ("standard input".to_owned(), std::io::stdin().as_fd().try_clone_to_owned().map(File::from)),
         false => (path.display().to_string(), File::open(path)),
     };
     let mut file = file.with_context(|| format!("cannot open {name}"))?;
     let cannot_read = || format!("cannot read {name}");
-    let reader = |file| LineReader::new(tokio::fs::File::from_std(file), &name, format);
+    let refuse = |refusal| refused(&name, refusal, "nothing was imported");
     let metadata = file.metadata().with_context(cannot_read)?;
-    if !metadata.is_file() {
-        return Ok((reader(file), None));
+    let size = metadata.is_file().then_some(metadata.len());
+    if size.is_some() {
+        let start = file.stream_position().with_context(cannot_read)?;
+        let mut lines =
+            LineReader::open(file.try_clone().with_context(cannot_read)?, format).map_err(refuse)?;
+        let progress = Progress::bytes(size);
+        progress.set_label("checking");
+        while let Some(line) = lines.next_line().map_err(refuse)? {
+            progress.advance(line.length);
+        }
+        file.seek(SeekFrom::Start(start)).with_context(cannot_read)?;
     }
-    let start = file.stream_position().with_context(cannot_read)?;
-    let mut lines = reader(file.try_clone().with_context(cannot_read)?);
-    let progress = Progress::bytes(Some(metadata.len()));
-    progress.set_label("checking");
-    while let Some(line) = lines.next().await? {
-        let number = lines.number();
-        let refuse =
-            |error| exit::usage_error(format!("{name}, line {number}: {error} (nothing was imported)"));
-        progress.advance(line.map_err(refuse)?.length);
+    let lines = LineReader::open(file, format).map_err(refuse)?;
+    Ok(Input { name, lines, size })
+}
+
+/// Returns the error for an input that is refused. `effect` says what has been written.
+fn refused(name: &str, Refusal { number, error }: Refusal, effect: &str) -> anyhow::Error {
+    match error {
+        LineError::Io(_) => exit::failure(format!("{name}: {error} ({effect})")),
+        LineError::Empty => exit::usage_error(format!("{name}: {error}")),
+        _ => exit::usage_error(format!("{name}, line {number}: {error} ({effect})")),
     }
-    file.seek(SeekFrom::Start(start)).with_context(cannot_read)?;
-    Ok((reader(file), Some(metadata.len())))
 }
 
 impl Importer<'_> {
-    /// Sends lines until the input ends or an error occurs. The inner error is the input's. A failed write is
-    /// recorded in `first_failure` instead.
-    async fn send_lines(&mut self, lines: &mut LineReader) -> Result<Result<()>> {
+    /// Sends lines until the input ends or is refused. A failed write is recorded in `first_failure`.
+    ///
+    /// Reading blocks the main thread, which is not one of the workers that write the batches.
+    async fn send_lines(&mut self, lines: &mut LineReader) -> Result<Option<Refusal>> {
         while self.batches.first_failure.is_none() {
-            let mut line = match lines.next().await {
-                Ok(Some(Ok(line))) => line,
-                Ok(Some(Err(error))) => return Ok(Err(exit::usage_error(error.to_string()))),
-                end => return Ok(end.map(drop)),
+            let mut line = match lines.next_line() {
+                Ok(Some(line)) => line,
+                end => return Ok(end.err()),
             };
             if let Some(command) = line.command.take() {
                 self.batches.flush().await;
@@ -129,7 +154,7 @@ impl Importer<'_> {
             self.flush_commands().await?;
             self.batches.write(line).await;
         }
-        Ok(Ok(()))
+        Ok(None)
     }
 
     async fn send_command(&mut self, line: &Line, command: RedisCommand) -> Result<()> {
@@ -140,8 +165,6 @@ impl Importer<'_> {
             Some(writer) => writer,
             absent => absent.insert(Writer::new(Box::pin(Connection::to_cluster(self.global)).await?)),
         };
-        self.batches.totals.lines += 1;
-        self.batches.totals.bytes += command.bytes() as u64;
         self.batches.progress.advance(line.length);
         writer.write(&line.key, command).await
     }
@@ -150,9 +173,19 @@ impl Importer<'_> {
         if let Some(writer) = &mut self.redis { writer.flush().await } else { Ok(()) }
     }
 
-    fn check_result(&mut self, lines: &LineReader, read_result: Result<()>) -> Result<()> {
-        let name = lines.name();
-        let imported = self.batches.totals.lines;
+    /// Returns the sums of the batches and the commands.
+    fn totals(&self) -> Totals {
+        let Totals { lines, bytes, expired } = self.batches.totals;
+        let commands = self.redis.as_ref().map(|writer| writer.totals).unwrap_or_default();
+        Totals {
+            lines: lines + commands.commands,
+            bytes: bytes + commands.bytes,
+            expired: expired + commands.expired,
+        }
+    }
+
+    fn check_result(&mut self, name: &str, refusal: Option<Refusal>) -> Result<()> {
+        let imported = self.totals().lines;
         if let Some((line, error)) = self.batches.first_failure.take() {
             let message = format!(
                 "{name}, line {line}: the put was not acknowledged ({imported} lines were imported, \
@@ -160,16 +193,17 @@ impl Importer<'_> {
             );
             return Err(error).context(message);
         }
-        let line = lines.number();
-        read_result.with_context(|| {
-            format!(
-                "{name}, line {line}: import stopped here ({imported} lines were imported, and no later one)"
-            )
-        })
+        if let Some(refusal) = refusal {
+            return Err(refused(name, refusal, &format!("{imported} lines were imported, and no later one")));
+        }
+        match self.redis.as_ref().map_or(0, |writer| writer.totals.refused) {
+            0 => Ok(()),
+            keys => Err(exit::failure(format!("{keys} keys could not be imported, and are named above"))),
+        }
     }
 
     fn print_summary(&self, elapsed: Duration) -> Result<()> {
-        let Totals { lines, bytes, expired } = self.batches.totals;
+        let Totals { lines, bytes, expired } = self.totals();
         if self.global.json {
             let seconds = elapsed.as_secs_f64();
             let summary =
@@ -178,7 +212,7 @@ impl Importer<'_> {
         }
         let skipped = match expired {
             0 => String::new(),
-            _ => format!("; skipped {expired} expired keys, and deleted any older values"),
+            _ => format!("; skipped {expired} expired keys"),
         };
         output::line(format_args!(
             "imported {lines} lines, {} in {}{skipped}",

@@ -29,10 +29,19 @@ pub struct Connection {
     pub address: String,
 }
 
-impl Connection {
-    /// Connects to a `redis://` or `rediss://` URL, and also returns the database that it names.
+/// What a URL says besides the address. All nodes of a Redis Cluster share it.
+pub struct Access {
+    tls: Option<ClientConfig>,
+    login: RedisConnectionInfo,
+    timeout: Duration,
+    /// The database that the URL names.
+    pub database: Option<i64>,
+}
+
+impl Access {
+    /// Parses a `redis://` or `rediss://` URL, and also returns its `host:port`.
     /// No error quotes the URL, which may hold a password.
-    pub async fn to_url(url: &str, timeout: Duration) -> Result<(Self, Option<i64>)> {
+    pub fn parse(url: &str, timeout: Duration) -> Result<(Self, String)> {
         let invalid =
             || exit::usage_error("the URL must be redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]");
         let (scheme, rest) = url.split_once("://").ok_or_else(invalid)?;
@@ -45,9 +54,20 @@ impl Connection {
             login = login.set_password(password);
         }
         let tls = (scheme == "rediss").then(system_tls).transpose()?;
-        Ok((Self::open(&address, tls, &login, timeout).await?, has_database.then(|| login.db())))
+        let database = has_database.then(|| login.db());
+        Ok((Self { tls, login, timeout, database }, address))
     }
 
+    pub fn uses_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    pub async fn connect(&self, address: &str) -> Result<Connection> {
+        Connection::open(address, self.tls.clone(), &self.login, self.timeout).await
+    }
+}
+
+impl Connection {
     /// Connects to the first node that answers on its Redis port. It follows the cutovers that are done.
     pub async fn to_cluster(global: &GlobalArgs) -> Result<Self> {
         let mut view = probe::cluster_view(global).await?;
@@ -104,7 +124,8 @@ impl Connection {
             let socket: Box<dyn Socket> = match tls {
                 Some(config) => {
                     let host = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-                    Box::new(TlsConnector::from(Arc::new(config)).connect(host, socket).await?)
+                    let connected = TlsConnector::from(Arc::new(config)).connect(host, socket).await;
+                    Box::new(connected.map_err(explain_handshake)?)
                 }
                 None => Box::new(socket),
             };
@@ -165,6 +186,15 @@ impl Connection {
 fn system_tls() -> Result<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     Ok(builder.with_safe_default_protocol_versions()?.with_platform_verifier()?.with_no_client_auth())
+}
+
+fn explain_handshake(error: std::io::Error) -> anyhow::Error {
+    match flotilla_env::tls::explain_foreign_certificate(&error) {
+        Some(problem) => exit::failure(format!(
+            "{problem}; check the URL's host and the certificate, and name a private CA in SSL_CERT_FILE"
+        )),
+        None => error.into(),
+    }
 }
 
 pub fn error_text(reply: &Value) -> Option<String> {

@@ -1,13 +1,16 @@
-//! Copies keys of any Redis type through the Redis protocol, for `flotilla import` and `flotilla export`.
+//! Copies keys of any Redis type through the Redis protocol, for `flotilla import`.
 //!
 //! A [`Reader`] turns each key into the ordinary commands that rebuild it, and passes them to a [`Sink`]: the
-//! cluster, a file, or the digests of a comparison. The first command replaces the key, so a copy can always
-//! be repeated, and the last sets its expiry.
+//! cluster, or the digests of a comparison. The first command replaces the key, so a copy can always be
+//! repeated, and the last sets its expiry. An export holds the same commands.
 
+mod compare;
 mod connection;
 mod digest;
+mod held_key;
 pub mod import;
 mod reader;
+mod source;
 mod stream;
 mod writer;
 
@@ -16,7 +19,7 @@ use bytes::Bytes;
 use flotilla_dump::escape;
 
 pub use self::connection::Connection;
-pub use self::reader::Reader;
+use self::reader::Reader;
 pub use self::writer::Writer;
 use crate::lines::RedisCommand;
 

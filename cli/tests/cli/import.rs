@@ -2,18 +2,20 @@
 
 use std::io::Cursor;
 
-use flotilla_cli::lines::{Format, HEADER, LineError, LineReader, RedisCommand, TRAILER, format_line};
+use flotilla_cli::lines::{
+    Format, HEADER, LineError, LineReader, RedisCommand, Refusal, TRAILER, format_command, format_line,
+};
 
 use crate::{CLOSED_ENDPOINT, EXIT_UNREACHABLE, EXIT_USAGE, assert_fails};
 
 type Row = (Vec<u8>, Vec<u8>, Option<u64>);
 
 /// Returns all rows, or the number of the first refused line and the reason.
-async fn read(file: &[u8], format: Format) -> Result<Vec<Row>, (u64, LineError)> {
-    let mut lines = LineReader::new(Cursor::new(file.to_vec()), "test", format);
+fn read(file: &[u8], format: Format) -> Result<Vec<Row>, (u64, LineError)> {
+    let split = |Refusal { number, error }| (number, error);
+    let mut lines = LineReader::open(Cursor::new(file.to_vec()), format).map_err(split)?;
     let mut rows = Vec::new();
-    while let Some(line) = lines.next().await.expect("memory can be read") {
-        let line = line.map_err(|error| (lines.number(), error))?;
+    while let Some(line) = lines.next_line().map_err(split)? {
         rows.push((line.key.to_vec(), line.value.to_vec(), line.expires_at_ms));
     }
     Ok(rows)
@@ -23,50 +25,104 @@ fn row(key: &str, value: &str) -> Row {
     (key.into(), value.into(), None)
 }
 
-#[tokio::test]
-async fn files_of_other_tools_are_read_as_their_authors_meant() {
-    let files: [&[u8]; 4] = [
-        b"\xef\xbb\xbfalice\t1\r\nbob\t\r\n",
-        b"alice\t1\nbob\t",
-        b"\nalice\t1\r\n\r\nbob\t\n\n",
-        b"\xef\xbb\xbfalice\t1\n\xef\xbb\xbfbob\t\n",
-    ];
-    for file in files {
-        let expected = vec![row("alice", "1"), row("bob", "")];
-        assert_eq!(read(file, Format::Auto).await, Ok(expected), "{}", file.escape_ascii());
+#[test]
+fn tables_give_the_same_rows_however_they_were_saved() {
+    let expected = Ok(vec![row("alice", "Zoë"), row("bob", "")]);
+    for file in [
+        "alice\tZoë\nbob\t",
+        "\u{feff}alice\tZoë\r\nbob\t\r\n",
+        "alice\tZoë\rbob\t\r",
+        "\nalice\tZoë\r\n\r\n  \nbob\t\n\t\n\n",
+        "\u{feff}alice\tZoë\n\u{feff}bob\t\n",
+        "alice\tZoë\t\nbob\t\t\n",
+        "\"alice\"\t\"Zoë\"\r\n\"bob\"\t\"\"\r\n",
+        "Key \tVALUE\nalice\tZoë\nkey\tvalue\nbob\t\n",
+        "value,key\nZoë,alice\n,bob\n",
+        "alice,Zoë\nbob,\n,\n",
+        "alice;Zoë\nbob;\n",
+        "# flotilla export, format 1\t\nalice\tZoë\nbob\t\n# end of flotilla export\t\n",
+        "\"# flotilla export, format 1\",\nalice,Zoë\nbob,\n# end of flotilla export,\n",
+        "# flotilla export, format 1\r\nalice\tZoë\t\r\n \r\nbob\t\r\n# end of flotilla export\r\n",
+    ] {
+        assert_eq!(read(file.as_bytes(), Format::Auto), expected, "{file:?}");
+        let marked = format!("\u{feff}{}", file.trim_start_matches('\u{feff}'));
+        let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(read(&utf16, Format::Auto), expected, "{file:?} in UTF-16");
     }
-    let json = r#"{"a": "b"}"#;
-    assert_eq!(read(format!("k\t{json}").as_bytes(), Format::Auto).await, Ok(vec![row("k", json)]));
-    assert_eq!(read(b"\"k\"\tC:\\new", Format::Literal).await, Ok(vec![row("\"k\"", "C:\\new")]));
-    assert_eq!(read(b"key\tC:\\new", Format::Escaped).await, Ok(vec![row("key", "C:\new")]));
 }
 
-#[tokio::test]
-async fn ambiguous_and_malformed_lines_are_refused_with_their_number() {
+#[test]
+fn quotes_backslashes_and_spaces_mean_what_the_format_says() {
+    let resaved = format!("{HEADER}\t\nk\t\"\"\"a\"\"\\n\"\n{TRAILER}\t\n");
+    for (file, format, key, value) in [
+        ("k\t{\"a\": \"b\"}", Format::Auto, "k", r#"{"a": "b"}"#),
+        ("k\t\"{\"\"a\"\": \"\"\\n\"\"}\"\r\n", Format::Auto, "k", r#"{"a": "\n"}"#),
+        ("k\t\"one\ntwo\tthree\"\r\n", Format::Auto, "k", "one\ntwo\tthree"),
+        ("{k}:1,\"a\tb; c\"", Format::Auto, "{k}:1", "a\tb; c"),
+        (" k\t a, b ", Format::Auto, " k", " a, b "),
+        ("k,C:\\new", Format::Auto, "k", "C:\\new"),
+        ("k\t\"Hi\" she said\n", Format::Auto, "k", "\"Hi\" she said"),
+        ("name\tAda", Format::Auto, "name", "Ada"),
+        (&resaved, Format::Auto, "k", "\"a\"\n"),
+        ("\"k\"\tC:\\new", Format::Tsv, "k", "C:\\new"),
+        ("id, a;b", Format::Csv, "id", " a;b"),
+        ("k;3,5", Format::CsvSemicolon, "k", "3,5"),
+        ("\"k\"\tC:\\new", Format::Literal, "\"k\"", "C:\\new"),
+        ("key\tvalue", Format::Literal, "key", "value"),
+        ("key\tC:\\new", Format::Escaped, "key", "C:\new"),
+    ] {
+        assert_eq!(read(file.as_bytes(), format), Ok(vec![row(key, value)]), "{file:?}");
+    }
+    assert_eq!(read(b"", Format::Escaped), Ok(Vec::new()));
+}
+
+#[test]
+fn ambiguous_and_malformed_lines_are_refused_with_their_number() {
     let long_key = [&[b'k'; 4097][..], b"\tv"].concat();
-    let cases: [(&[u8], u64, LineError); 14] = [
-        (b"\xff\xfea\0\t\0b\0\n\0", 1, LineError::Utf16),
+    let cases: &[(&[u8], u64, LineError)] = &[
+        (b"", 1, LineError::Empty),
+        (b"key,value\r\n\r\n", 1, LineError::Empty),
         (b"a\0\t\0b\0\n\0", 1, LineError::NotText),
         (b"\x1f\x8b\x08\0", 1, LineError::NotText),
-        (b"a\t1\ncaf\xe9\t2\n", 2, LineError::NotText),
-        (b"a,1\n", 1, LineError::Csv),
-        (b"{\"rows\":[{\"key\":\"a\",\"value\":\"1\"}]}\n", 1, LineError::Json),
+        (b"\xef\xbb\xbfa\t1\ncaf\xe9\t2\n", 2, LineError::NotText),
+        (b"a;3,5\n", 1, LineError::TwoSeparators),
+        (b"a, 1\n", 1, LineError::SpaceAfterSeparator),
+        (b"{\"key\":\"a\",\"value\":\"1\"}\n", 1, LineError::Json),
         (b"a\t1\n\nb\t2\t1798606942000\n", 3, LineError::ExtraColumn),
-        (b"a\t1\rb\t2\r", 1, LineError::CarriageReturn),
         (b"a\t1\nb\tC:\\new\\table\n", 2, LineError::Backslash),
-        (b"a\t\"say \"\"hi\"\"\"\n", 1, LineError::Quoted),
-        (b"Key\tValue\na\t1\n", 1, LineError::HeaderRow),
-        (b"a\t1\nb\n", 2, LineError::NoTab),
+        (b"a,\"hi\" she said\n", 1, LineError::Quote),
+        (b"a\t1\r\nb\t\"open\r\nc\t3\r\n", 2, LineError::Quote),
+        (b"id\temail\nada\tada@example.org\n", 1, LineError::HeaderRow),
+        (b"user_id,Colour\n7,red\n", 1, LineError::HeaderRow),
+        (b"Our users\t\na\t1\n", 1, LineError::Title),
+        (b"Users,\n,\na,1\n", 1, LineError::Title),
+        (b"Exported,today\nkey,value\na,1\n", 1, LineError::Title),
+        (b"Users\na,1\n", 1, LineError::OneColumn),
+        (b"a\t\"1\r\n2\"\r\n\r\nb\r\n", 4, LineError::OneColumn),
+        (b"a\t1\r\rb\r", 3, LineError::OneColumn),
         (b"\t1\n", 1, LineError::EmptyKey),
+        (b"a\t1\texpires_at_ms=1798606942\n", 1, LineError::TimeUnit(1_798_606_942)),
+        (b"a\t1\texpires_at_ms=1798606942000000\n", 1, LineError::TimeUnit(1_798_606_942_000_000)),
+        (b"a\tdb=0\tPEXPIREAT\t60000\n", 1, LineError::TimeUnit(60_000)),
+        (b"# flotilla export, format 2\n", 1, LineError::UnknownExport),
+        (b"# flotilla export, format 1\ra\t1\r", 1, LineError::CarriageReturn),
+        (b"# flotilla export, format 1\t\t\t\na\tdb=0\tRPUSH\t\n", 2, LineError::PaddedCommand),
+        (b"# flotilla export, format 1\t\na\t1\n", 2, LineError::Truncated),
         (&long_key, 1, LineError::TooLong("key", 4097, 4096)),
     ];
     for (file, number, error) in cases {
-        assert_eq!(read(file, Format::Auto).await, Err((number, error)), "{}", file.escape_ascii());
+        let refusal = read(file, Format::Auto).err();
+        assert_eq!(
+            refusal.as_ref().map(|it| (&it.0, &it.1)),
+            Some((number, error)),
+            "{}",
+            file.escape_ascii()
+        );
     }
 }
 
-#[tokio::test]
-async fn keys_that_the_cluster_would_refuse_are_refused_by_the_check() {
+#[test]
+fn keys_that_the_cluster_would_refuse_are_refused_by_the_check() {
     let marker = r"\xff".repeat(8);
     let long_name = "k".repeat(4087);
     for (line, error) in [
@@ -75,12 +131,12 @@ async fn keys_that_the_cluster_would_refuse_are_refused_by_the_check() {
         (format!("{long_name}\tdb=1\tDEL"), LineError::TooLong("key", 4087, 4086)),
     ] {
         let file = format!("{marker}\t1\n{long_name}\tdb=0\tDEL\n{line}\n");
-        assert_eq!(read(file.as_bytes(), Format::Escaped).await, Err((3, error)));
+        assert_eq!(read(file.as_bytes(), Format::Escaped), Err((3, error)));
     }
 }
 
-#[tokio::test]
-async fn export_is_read_back_exactly_and_refused_wherever_it_is_cut() {
+#[test]
+fn export_is_read_back_exactly_and_refused_wherever_it_is_cut() {
     let rows = vec![
         row("\u{feff}bom", "\u{feff}"),
         row("key", "value"),
@@ -92,29 +148,31 @@ async fn export_is_read_back_exactly_and_refused_wherever_it_is_cut() {
     rows.iter().for_each(|(key, value, expiry)| format_line(&mut file, key, value, *expiry));
     file.extend(TRAILER.bytes());
     for format in [Format::Auto, Format::Escaped, Format::Literal] {
-        assert_eq!(read(&file, format).await.as_ref(), Ok(&rows));
+        assert_eq!(read(&file, format).as_ref(), Ok(&rows));
     }
-    for length in 1..file.len() {
+    for length in 0..file.len() {
         let cut = &file[..length];
-        assert!(read(cut, Format::Auto).await.is_err(), "{}", cut.escape_ascii());
+        assert!(read(cut, Format::Auto).is_err(), "{}", cut.escape_ascii());
     }
     let appended = [format!("{HEADER}\na\t1\n").as_bytes(), &file].concat();
-    assert_eq!(read(&appended, Format::Auto).await, Err((3, LineError::Truncated)));
+    assert_eq!(read(&appended, Format::Auto), Err((3, LineError::Truncated)));
 }
 
-#[tokio::test]
-async fn lines_hold_only_redis_commands_that_rebuild_their_key() {
+#[test]
+fn lines_hold_only_redis_commands_that_rebuild_their_key() {
     let args = vec![(0..=255).collect::<Vec<u8>>().into(), "".into()];
     let command = RedisCommand { database: 15, name: "XGROUP CREATECONSUMER", args };
-    let mut lines = LineReader::new(Cursor::new(command.line(b"a\tb")), "test", Format::Escaped);
-    let line = lines.next().await.expect("memory can be read").expect("a line").expect("it is valid");
+    let mut text = Vec::new();
+    format_command(&mut text, b"a\tb", command.database, command.name, &command.args);
+    let mut lines = LineReader::open(Cursor::new(text), Format::Escaped).expect("it is valid");
+    let line = lines.next_line().expect("it is valid").expect("a line");
     assert_eq!((&line.key[..], line.command), (&b"a\tb"[..], Some(command)));
 
     for line in ["sync\tdb=0\tFLUSHALL", "k\tdb=0\tDEL\tother", "k\tdb=16\tSET\tv"] {
-        assert_eq!(read(line.as_bytes(), Format::Auto).await, Err((1, LineError::ExtraColumn)), "{line}");
+        assert_eq!(read(line.as_bytes(), Format::Auto), Err((1, LineError::ExtraColumn)), "{line}");
     }
-    let string = (b"k".to_vec(), b"db=0".to_vec(), Some(7));
-    assert_eq!(read(b"k\tdb=0\texpires_at_ms=7", Format::Auto).await, Ok(vec![string]));
+    let string = (b"k".to_vec(), b"db=0".to_vec(), Some(1_798_606_942_000));
+    assert_eq!(read(b"k\tdb=0\texpires_at_ms=1798606942000", Format::Auto), Ok(vec![string]));
 }
 
 #[test]
@@ -124,10 +182,12 @@ fn unusable_redis_url_is_refused() {
     assert_fails(&["import", &url], EXIT_UNREACHABLE, &["cannot connect", CLOSED_ENDPOINT]);
 }
 
-#[tokio::test]
-async fn endless_line_is_refused_after_a_bounded_read() {
-    let mut lines = LineReader::new(tokio::io::repeat(b'x'), "test", Format::Auto);
-    assert_eq!(lines.next().await.expect("memory can be read"), Some(Err(LineError::LineTooLong)));
+#[test]
+fn endless_line_is_refused_after_a_bounded_read() {
+    for format in [Format::Auto, Format::Escaped] {
+        let first = LineReader::open(std::io::repeat(b'x'), format).and_then(|mut lines| lines.next_line());
+        assert_eq!(first, Err(Refusal { number: 1, error: LineError::LineTooLong }));
+    }
 }
 
 #[test]

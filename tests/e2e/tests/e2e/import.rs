@@ -16,23 +16,26 @@ fn write_file(cluster: &Cluster, lines: &[String]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn last_line_of_a_key_wins_even_if_it_has_expired() {
+async fn last_line_of_a_key_wins_unless_it_has_expired() {
     let cluster = one_node(Cluster::builder().http()).await;
     let client = cluster.client().await;
     client.put("stored", "old").await.expect("puts");
     let mut lines: Vec<_> = (0..2000).map(|index| format!("key{}\t{index}", index % 500)).collect();
-    lines.extend(["key7", "stored", "absent"].map(|key| format!("{key}\tnew\texpires_at_ms=1000")));
+    lines.extend(["key7", "stored", "absent"].map(|key| format!("{key}\tnew\texpires_at_ms=1700000000000")));
     let file = write_file(&cluster, &lines);
     cluster.flotilla(&["import", &file]).await.expect(0, &["imported 2000 lines", "3 expired"]);
 
     let row = |index: u32| (format!("key{}", index % 500).into(), index.to_string().into());
-    let expected: Rows = (1500..2000).filter(|index| *index != 1507).map(row).collect();
+    let expected: Rows = (1500..2000).map(row).chain([("stored".into(), "old".into())]).collect();
     assert_eq!(scan_all(&client, "").await, expected);
     let requests = async |operation: &str| {
         cluster.metric(1, &format!(r#"requests_total{{operation="{operation}",outcome="ok"}}"#)).await
     };
     let requests = requests("put").await + requests("txn").await;
     assert!(requests < 1000.0, "2000 lines took {requests} requests");
+
+    assert_eq!(cluster.flotilla(&["get", "stored"]).await.expect(0, &[]).stdout, "old\n");
+    assert_eq!(cluster.flotilla(&["get", "stored", "--no-newline"]).await.expect(0, &[]).stdout, "old");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -42,7 +42,7 @@ async fn scan_json(cluster: &Cluster, prefix: &str) -> Value {
 async fn export_and_import_keep_bytes_and_expiry_and_destroy_nothing() {
     let (cluster, client) = Cluster::single_node().start_with_groups(&[(1, &[1])]).await;
     assert_eq!(scan_json(&cluster, "").await, json!([]));
-    import_from_pipe(&cluster, b"\xef\xbb\xbfalice\t1\r\nbob\t2\r\nold\t3\texpires_at_ms=1")
+    import_from_pipe(&cluster, b"\xef\xbb\xbfalice\t1\r\nbob\t2\r\nold\t3\texpires_at_ms=1700000000000")
         .await
         .expect(0, &["imported 2 lines", "skipped 1 expired"]);
     import_from_pipe(&cluster, b"a\t1\nb\nc\t3\n").await.expect(2, &["line 2", "1 lines were imported"]);
