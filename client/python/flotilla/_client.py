@@ -153,8 +153,9 @@ class Client:
     ) -> Iterator[Entry]:
         """Yields the `key`, `value` and `version` of up to `limit` keys with `prefix`, in byte order.
 
-        `start` is inclusive and `end` exclusive. A scan of several pages is not a point-in-time read, and has no
-        overall time limit. The `value` of a Redis collection is `None`.
+        `start` is inclusive and `end` exclusive. A range of up to 1,000 keys and 1 MiB that `limit` does not cut
+        short is read at one instant, but a longer one is not. A scan has no overall time limit. The `value` of a
+        Redis collection is `None`.
         """
         if limit == 0:
             return
@@ -171,7 +172,7 @@ class Client:
                         return
 
     def count(self, prefix: Data = b"") -> int:
-        """Returns the number of keys with `prefix`. It is not atomic, and has no overall time limit."""
+        """Returns the number of keys that have `prefix` at one instant. It has no overall time limit."""
         request = pb.CountRequest(prefix=to_bytes(prefix))
         return self._transport.long_call("Count", request, pb.CountResponse).count
 
