@@ -166,8 +166,9 @@ class Contention(unittest.TestCase):
             with looping(1, rename):
                 for _ in range(reads):
                     self.assertEqual(len(client.keys("?:*")), 1)
-                    # Each of the 256 shards may have the renamed key when it is read.
-                    self.assertIn(client.dbsize(), range(1200, 1201 + 256))
+                    self.assertEqual(client.dbsize(), 1201)
+                    cursor, names = client.scan(0, match="?:*", count=2000)
+                    self.assertEqual((cursor, len(names)), (0, 1))
                 client.flushdb()
             self.assertEqual(client.dbsize(), 0)
 
