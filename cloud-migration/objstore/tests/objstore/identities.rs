@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use flotilla_objstore::{Credentials, Location, Target, Uploader, WriteMode};
+use flotilla_objstore::{Credentials, Location, Target, Uploader};
 use http::StatusCode;
 use parking_lot::Mutex;
 use serde_json::{Value, json};

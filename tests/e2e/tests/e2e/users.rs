@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use flotilla_e2e::cluster::binary::{self, CommandOutput};
 use flotilla_e2e::cluster::{Cluster, ClusterBuilder, eventually, secure};
+use flotilla_proto::ctrl_v1::RefillSource;
+use flotilla_proto::recovery_v1::InspectRequest;
+use flotilla_proto::recovery_v1::recovery_service_client::RecoveryServiceClient;
 use serde_json::{Value, json};
 
 const DENIED: i32 = 5;
@@ -131,8 +134,10 @@ async fn users_survive_a_restart_and_a_restore_which_admits_no_user() {
     source.flotilla(&["backup", "schedule", &points, "--continuous=1s"]).await.expect(0, &[]);
     let refusal = ["is of a secure cluster", "--certs-dir", "--insecure"];
     open.flotilla(&["restore", &backup]).await.expect(1, &refusal);
-    let refill = ["recover", "plan", "--from", &backup];
-    open.flotilla(&refill).await.expect(1, &["another, secure cluster", "--certs-dir"]);
+    let refill =
+        InspectRequest { backup: Some(RefillSource { url: backup.clone(), ..RefillSource::default() }) };
+    let refused = RecoveryServiceClient::new(open.service(1)).inspect(refill).await.expect_err("a refusal");
+    assert!(refused.message().contains("another, secure cluster"), "{refused}");
     open.wait_for_stdout(&["restore", &points, "--follow", "--insecure"], "is a standby").await;
     for command in [format!("restore {points} --follow"), "restore --promote --force".to_owned()] {
         run(&open, &command).await.expect(1, &refusal);
