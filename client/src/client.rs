@@ -182,7 +182,8 @@ impl Client {
 
     /// Like [`Client::with_timeout`], but the time of slow transfers does not count, so a value of 8 MiB can
     /// cross a link of 1 Mbit/s. A call on keys goes on while its connection is busy and makes progress, and
-    /// a large write gets time to be replicated. That adds at most five minutes.
+    /// a large write gets time to be replicated. Nor does a pause of this process count. That adds at most
+    /// five minutes.
     pub fn with_idle_timeout(&self, timeout: Duration) -> Self {
         Self { timeout: Timeout::Idle(timeout), ..self.clone() }
     }
@@ -483,8 +484,8 @@ impl Client {
     ///
     /// Nothing is sent, and no error is reported, until [`Scan::next_page`] is called. Because keys are
     /// distributed by hash, a scan asks every group, however narrow its range. Only one key, or a prefix or
-    /// range within one complete `{hashtag}`, asks a single shard. A scan is not a point-in-time read: it may
-    /// or may not see writes that are made while it runs.
+    /// range within one complete `{hashtag}`, asks a single shard. A scan whose first page holds the
+    /// whole range is read at one instant. A longer one may or may not see concurrent writes.
     ///
     /// # Examples
     /// ```no_run

@@ -146,6 +146,8 @@ mod counters;
 mod discovery;
 mod endpoint_error;
 mod error;
+#[doc(hidden)]
+pub mod export;
 mod failover;
 mod inflight;
 mod kv_request;

@@ -1,4 +1,4 @@
-//! Counting and deleting the keys with a prefix. Both are scans, so neither is atomic.
+//! Counting and deleting the keys with a prefix. A count is of one instant, but a deletion is not atomic.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,17 @@ const CONCURRENT_DELETES_MAX: usize = 64;
 impl Client {
     /// Returns the number of keys that start with `prefix`. The empty prefix counts all keys.
     ///
-    /// The count is not atomic: a key that is created or deleted during the call may or may not be counted.
-    /// The call scans the keys, and the client's timeout applies to each 1,000 of them.
+    /// The leaders count the keys, all at one instant during the call. If keys keep being created or deleted,
+    /// their writers wait for a moment. Before cluster version 3, the call scans the keys and is not atomic.
     ///
     /// # Errors
     /// The same as [`Scan::next_page`].
     pub async fn count(&self, prefix: impl Into<Bytes>) -> Result<u64, ClientError> {
-        let mut scan = self.scan_keys(prefix.into());
+        let prefix = prefix.into();
+        if let Some(count) = self.count_ranges(vec![ScanRange::Prefix(prefix.clone())], 0).await? {
+            return Ok(count);
+        }
+        let mut scan = self.scan_keys(prefix);
         let mut count = 0;
         while let Some(page) = scan.next_page().await? {
             count += page.len() as u64;
@@ -76,6 +80,7 @@ impl Client {
 
     fn scan_keys(&self, prefix: Bytes) -> Scan {
         self.scan(ScanRange::Prefix(prefix), ScanOptions { keys_only: true, ..ScanOptions::default() })
+            .unvalidated()
     }
 }
 

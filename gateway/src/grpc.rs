@@ -114,6 +114,9 @@ async fn admit(request: http::Request<Body>) -> Result<(http::Request<Body>, Opt
         }
         let data = match body.frame().await {
             Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
+            Some(Err(status)) if status.code() == tonic::Code::InvalidArgument => {
+                return Err(Error::invalid(status.message().to_owned()));
+            }
             Some(Err(status)) => {
                 let message = format!("the request could not be received ({}): retry", status.message());
                 return Err(Error::new(Reason::Unavailable, message));

@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::ops::ControlFlow;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,7 +22,7 @@ use flotilla_reserver::Reserver;
 use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::{DATABASES, database_bit, database_key, database_prefix, split_database};
-use flotilla_types::slot::{SLOTS, shard_of_range, slot_of_key};
+use flotilla_types::slot::{key_in_shard, shard_of_range};
 use tokio::time::{Instant, sleep};
 
 use crate::call::{Call, TIMEOUT_DEFAULT, WaitFor};
@@ -326,34 +325,5 @@ impl KeySetReader {
             }
         }
         Ok(key_sets)
-    }
-}
-
-/// Returns a key of `shard`, by which a request for the whole shard is routed.
-fn key_in_shard(shard: ShardId, shard_count: u32) -> Bytes {
-    // CRC16 maps the keys of two bytes to all of its values.
-    static KEY_BY_SLOT: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
-        let mut keys = vec![[0; 2]; SLOTS as usize];
-        for key in (0..=u16::MAX).map(u16::to_be_bytes) {
-            keys[usize::from(slot_of_key(&key).get())] = key;
-        }
-        keys
-    });
-    Bytes::copy_from_slice(&KEY_BY_SLOT[(shard.get() * SLOTS).div_ceil(shard_count) as usize])
-}
-
-#[cfg(test)]
-mod tests {
-    use flotilla_types::shard_of_key;
-
-    use super::*;
-
-    #[test]
-    fn every_shard_has_a_routing_key() {
-        for shard_count in [1, 7, 1000, SLOTS - 1, SLOTS] {
-            for shard in (0..shard_count).map(ShardId) {
-                assert_eq!(shard_of_key(&key_in_shard(shard, shard_count), shard_count), shard);
-            }
-        }
     }
 }

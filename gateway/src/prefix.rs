@@ -1,5 +1,5 @@
-//! Counting and deleting the keys with a prefix. Each page and each write takes its own permit, so a long
-//! call delays neither other requests nor a shutdown.
+//! Counting and deleting the keys with a prefix. Each page and each write of a deletion takes its own permit,
+//! so a long one delays neither other requests nor a shutdown.
 
 use bytes::Bytes;
 use flotilla_client::{Op, PrefixDeletion};
@@ -7,20 +7,49 @@ use flotilla_proto::v1;
 use flotilla_server::auth::Permission;
 use flotilla_types::engine::prefix_end;
 
+use crate::call::WaitFor;
+use crate::gateway::Size;
 use crate::{Call, Error, Gateway, Memory, Reason, Scan};
 
 impl Gateway {
-    /// Counts the keys with a prefix.
+    /// Counts the keys with a prefix, from cluster version 3 on at one instant.
     ///
     /// # Errors
     /// The same as [`Gateway::scan_page`].
     pub async fn count(&self, call: &Call, request: v1::CountRequest) -> Result<v1::CountResponse, Error> {
+        if let Some(count) = Box::pin(self.count_prefixes(call, 0, vec![request.prefix.clone()], 0)).await? {
+            return Ok(v1::CountResponse { count });
+        }
         let mut scan = self.scan_keys(call, request.prefix)?;
         let mut count = 0;
         while let Some(page) = Box::pin(scan.next_page()).await? {
             count += page.entries.len() as u64;
         }
         Ok(v1::CountResponse { count })
+    }
+
+    /// Counts the stored keys of `database` with `prefixes` at one instant. No prefix may include another.
+    /// Returns `None` before cluster version 3. Unless `exact_max` is 0, the count of a whole database with
+    /// more keys than that may include expired ones.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::scan_page`].
+    pub async fn count_prefixes(
+        &self,
+        call: &Call,
+        database: u8,
+        prefixes: Vec<Bytes>,
+        exact_max: u32,
+    ) -> Result<Option<u64>, Error> {
+        let mut ranges = Vec::new();
+        for prefix in prefixes {
+            let request = v1::ScanRequest { prefix, ..v1::ScanRequest::default() };
+            ranges.extend(self.scan_database(call, database, request)?.range());
+        }
+        let deadline = call.deadline();
+        let _in_flight = self.begin_on_keys(deadline).await?;
+        let _permit = call.scan_permit(WaitFor::Permit, deadline).await?;
+        Ok(self.client_for(call, Size::Small, deadline)?.count_ranges(ranges, exact_max).await?)
     }
 
     /// Deletes the keys with a prefix.
@@ -65,6 +94,6 @@ impl Gateway {
     }
 
     fn scan_keys(&self, call: &Call, prefix: Bytes) -> Result<Scan, Error> {
-        self.scan(call, v1::ScanRequest { prefix, keys_only: true, ..v1::ScanRequest::default() })
+        self.scan_database(call, 0, v1::ScanRequest { prefix, keys_only: true, ..v1::ScanRequest::default() })
     }
 }

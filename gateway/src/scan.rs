@@ -3,6 +3,9 @@
 //! A scan merges all groups, so it holds the next rows of each one for as long as its reader takes. With
 //! large values that would be gigabytes. The leaders therefore leave out every value above
 //! [`SCANNED_VALUE_BYTES_MAX`], and the scan reads such a key with a get when it reaches it.
+//!
+//! If the first response of a user's scan holds the whole range, the client validates it and includes the
+//! large values, so that it is of one instant.
 
 use std::collections::VecDeque;
 
@@ -48,6 +51,8 @@ pub struct Scan {
     end: Bytes,
     after: Bytes,
     keys_only: bool,
+    /// Whether a first response that holds the whole range must be of one instant.
+    is_validated: bool,
     /// The only shard to read, or `None` for all.
     shard: Option<ShardId>,
     /// The number of keys that the request's limit still allows.
@@ -66,11 +71,11 @@ impl Gateway {
     /// # Errors
     /// Fails if a bound is longer than a key, or if the caller may not read the whole range.
     pub fn scan(&self, call: &Call, request: v1::ScanRequest) -> Result<Scan, Error> {
-        self.scan_database(call, 0, request)
+        Ok(self.scan_database(call, 0, request)?.validated())
     }
 
     /// Like [`Gateway::scan`], for the stored keys of a Redis database. A range that starts in another
-    /// database is empty.
+    /// database is empty. Not even a single page is of one instant.
     ///
     /// # Errors
     /// The same as [`Gateway::scan`].
@@ -91,6 +96,7 @@ impl Gateway {
             end,
             after: Bytes::copy_from_slice(&after),
             keys_only,
+            is_validated: false,
             shard: None,
             remaining: usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX),
             rows: None,
@@ -100,7 +106,8 @@ impl Gateway {
         })
     }
 
-    /// Returns the first page of a scan. If it has `more` set, `after` selects the next one.
+    /// Returns the first page of a scan. If it has `more` set, `after` selects the next one. A page that
+    /// holds the whole range is of one instant.
     ///
     /// # Errors
     /// The same as [`Gateway::scan`] and [`Scan::next_page`].
@@ -110,11 +117,22 @@ impl Gateway {
         database: u8,
         request: v1::ScanRequest,
     ) -> Result<v1::ScanResponse, Error> {
-        Ok(Box::pin(self.scan_database(call, database, request)?.next_page()).await?.unwrap_or_default())
+        let mut scan = self.scan_database(call, database, request)?.validated();
+        Ok(Box::pin(scan.next_page()).await?.unwrap_or_default())
     }
 }
 
 impl Scan {
+    /// With `after`, a request continues a longer scan.
+    fn validated(self) -> Self {
+        Self { is_validated: self.after.is_empty(), ..self }
+    }
+
+    /// Returns the range of a scan that has not started, unless it is empty.
+    pub(crate) fn range(&self) -> Option<ScanRange> {
+        (!self.is_finished).then(|| ScanRange::Range { start: self.start.clone(), end: self.end.clone() })
+    }
+
     /// Restricts a scan that has not started to the keys of one shard.
     pub fn in_shard(self, shard: ShardId) -> Self {
         Self { shard: Some(shard), ..self }
@@ -171,7 +189,8 @@ impl Scan {
                 let rows = client.scan(range, ScanOptions { page, keys_only, ..ScanOptions::default() });
                 match self.shard {
                     Some(shard) => rows.in_shard(shard),
-                    None => rows,
+                    None if self.is_validated => rows.validated_up_to(self.remaining, SCAN_BYTES_MAX),
+                    None => rows.unvalidated(),
                 }
             });
             rows.set_client(client);
@@ -214,6 +233,8 @@ impl Scan {
         let key = row.key.clone();
         if row.omitted_bytes == 0 {
             let value = row.found.value.clone();
+            let value =
+                if value.len() > SCANNED_VALUE_BYTES_MAX { self.call.quota.track(value) } else { value };
             let collection = collection_name(row.found.value_type);
             return Ok(Some(v1::Entry { key, value, version: row.found.version, collection }));
         }

@@ -64,15 +64,11 @@ impl ShardKv {
     /// Returns the key set of `prefixes` in a shard that exists.
     pub(crate) fn key_set(&self, shard: ShardId, prefixes: &[Bytes]) -> KeySet {
         let state = self.state(shard);
-        let version_of = |prefix: &Bytes| match state.tracked(prefix_id(prefix)) {
-            Some(tracked) => tracked.version,
-            None => state.databases.key_set_version(database_bit(prefix)),
-        };
         let open = self.served_txns(shard);
         let (oldest_writer, newest_writer) = open.and_then(OpenTxns::writer_numbers).unwrap_or_default();
         KeySet {
             shard: shard.get(),
-            version: prefixes.iter().map(version_of).max().unwrap_or(0),
+            version: prefixes.iter().map(|prefix| state.key_set_version(prefix)).max().unwrap_or(0),
             keys: state.database_keys(),
             databases: state.databases.counts().collect(),
             oldest_writer,
@@ -84,6 +80,14 @@ impl ShardKv {
 }
 
 impl ShardState {
+    /// Returns the version of the set of keys with `prefix`.
+    pub(crate) fn key_set_version(&self, prefix: &[u8]) -> u64 {
+        match self.tracked(prefix_id(prefix)) {
+            Some(tracked) => tracked.version,
+            None => self.databases.key_set_version(database_bit(prefix)),
+        }
+    }
+
     /// Records that the latest write has created `key`, deleted it or changed its expiry time.
     pub(crate) fn record_key_set_change(&mut self, key: &[u8]) {
         let Some(database) = self.databases.of_key(key) else { return };

@@ -87,6 +87,14 @@ pub fn range_end(start: &[u8], end: &Bytes) -> Bytes {
     if end.is_empty() || *end > limit { limit } else { end.clone() }
 }
 
+/// Returns a long prefix that all keys in `start..end` share. An empty `end` means unbounded.
+pub fn covering_prefix(start: &Bytes, end: &Bytes) -> Bytes {
+    let end = range_end(start, end);
+    let common = start.iter().zip(&end[..]).take_while(|(left, right)| left == right).count();
+    let longer = start.get(..=common).filter(|longer| prefix_end(longer) == end[..]);
+    start.slice(..common + usize::from(longer.is_some()))
+}
+
 /// Returns the key of a page of the collection whose metadata row is in `slot`.
 pub fn page_key(slot: Slot, generation: u128, page: u64) -> Bytes {
     [MARKER, &[PAGE], &slot.get().to_be_bytes(), &generation.to_be_bytes(), &page.to_be_bytes()]
@@ -161,5 +169,15 @@ mod tests {
             assert_eq!(range_end(&database_prefix(1), &end), database_prefix(2));
         }
         assert_eq!(range_end(b"a", &Bytes::from_static(b"b")), "b");
+    }
+
+    #[test]
+    fn covering_prefix_includes_the_whole_range_and_its_database() {
+        let cases =
+            [("a/", "a0", "a/"), ("a/1", "a/7", "a/"), ("a/1", "a0", "a/"), ("a", "a\0", "a"), ("a", "", "")];
+        for (start, end, prefix) in cases {
+            assert_eq!(covering_prefix(&start.into(), &end.into()), prefix, "{start:?}..{end:?}");
+        }
+        assert_eq!(covering_prefix(&database_key(3, &"a".into()), &Bytes::new()), database_prefix(3));
     }
 }

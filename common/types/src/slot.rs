@@ -10,6 +10,9 @@
 
 use std::fmt;
 use std::ops::Range;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
 
 use crate::engine::prefix_end;
 use crate::ids::ShardId;
@@ -63,6 +66,19 @@ pub fn shard_of_range(start: &[u8], end: &[u8], shards: u32) -> Option<ShardId> 
     (!end.is_empty() && end <= prefix_end(prefix).as_slice()).then(|| shard_of_key(prefix, shards))
 }
 
+/// Returns a key of `shard`, by which a request for the whole shard is routed.
+pub fn key_in_shard(shard: ShardId, shard_count: u32) -> Bytes {
+    // CRC16 maps the keys of two bytes to all of its values.
+    static KEY_BY_SLOT: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
+        let mut keys = vec![[0; 2]; SLOTS as usize];
+        for key in (0..=u16::MAX).map(u16::to_be_bytes) {
+            keys[usize::from(slot_of_key(&key).get())] = key;
+        }
+        keys
+    });
+    Bytes::copy_from_slice(&KEY_BY_SLOT[(shard.get() * SLOTS).div_ceil(shard_count) as usize])
+}
+
 fn hashtag(key: &[u8]) -> &[u8] {
     find_hashtag(key).map_or(key, |tag| &key[tag])
 }
@@ -97,6 +113,15 @@ mod tests {
         for shards in [1, 2, 3, 7, 64, 1000, 16_384] {
             let owners: Vec<u32> = (0..SLOTS as u16).map(|s| Slot(s).shard(shards).get()).collect();
             assert!(owners.is_sorted() && owners[0] == 0 && owners[16_383] == shards - 1);
+        }
+    }
+
+    #[test]
+    fn every_shard_has_a_routing_key() {
+        for shard_count in [1, 7, 1000, SLOTS - 1, SLOTS] {
+            for shard in (0..shard_count).map(ShardId) {
+                assert_eq!(shard_of_key(&key_in_shard(shard, shard_count), shard_count), shard);
+            }
         }
     }
 }

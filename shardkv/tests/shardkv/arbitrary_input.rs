@@ -17,7 +17,7 @@ use flotilla_shardkv::api::txn::{
 };
 use flotilla_shardkv::api::{
     Chunk, Code, Command, Compare, FinalShardState, GracePeriod, HoldExpiry, KeySetVersion, LockMode,
-    PrefixId, Query, Reply, Row, ScanQuery, TrackPrefixes, TransferCursor, Txn, WriteId,
+    PrefixId, Query, Reply, Row, ScanQuery, ScanValidation, TrackPrefixes, TransferCursor, Txn, WriteId,
 };
 use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{self, Group, invariants};
@@ -474,6 +474,8 @@ proptest! {
             let keys_only = seal;
             let include_sealed = seal;
             let key_set_prefixes = if rows_max % 4 == 3 { vec![Bytes::new()] } else { Vec::new() };
+            let output = (rows_max % 3) as i32;
+            let validation = seal.then(|| ScanValidation { output, as_of_ms: now_ms, ..Default::default() });
             let scan = ScanQuery {
                 shards,
                 start,
@@ -483,6 +485,8 @@ proptest! {
                 include_sealed,
                 key_set_prefixes,
                 locks,
+                validation,
+                covering_prefix: Bytes::new(),
             };
             group.leader.query(Query::Scan { scan, now_ms });
         }

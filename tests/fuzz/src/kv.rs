@@ -83,8 +83,8 @@ fn run_queries(group: &Group, command: &Command, frame: &[u8]) {
             rows_max: bytes_max,
             keys_only: seal,
             include_sealed: true,
-            key_set_prefixes: Vec::new(),
             locks,
+            ..ScanQuery::default()
         };
         group.leader.query(Query::Scan { scan, now_ms });
     }

@@ -240,5 +240,6 @@ fn scan_page(state: &FakeNodeState, request: &ScanRequest) -> ScanResponse {
         version: shards[request.shards[0] as usize].counter,
         omitted_shards: omitted.to_vec(),
         key_sets: Vec::new(),
+        summary: None,
     }
 }

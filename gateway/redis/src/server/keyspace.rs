@@ -1,6 +1,6 @@
 //! The commands on all keys of a database: `KEYS`, `RANDOMKEY`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 //!
-//! `DBSIZE` adds up the shards' statistics. The others scan the whole cluster, and start again if a
+//! `DBSIZE` is a count at the leaders. The others scan the whole cluster, and start again if a
 //! [`KeySetReader`] finds that the set of keys has changed meanwhile. Only `KEYS` also runs on an overlay,
 //! and so in transactions and scripts.
 
@@ -82,25 +82,49 @@ async fn find_keys(gateway: &Gateway, call: &Call, database: u8, glob: &Glob) ->
     let mut reader =
         gateway.key_set_reader(call, readable_prefixes(&call.caller, database, glob.prefix())?).await?;
     let Limits { listed_keys, listed_bytes, .. } = Limits::large(gateway);
+    let limits = ListLimits { examined_keys: EXAMINED_KEYS_MAX, keys: listed_keys, bytes: listed_bytes };
+    let matches = |entry: &v1::Entry| glob.matches(&name_of(&entry.key));
+    let Some(names) = list_at_one_instant(gateway, &mut reader, limits, &matches).await? else {
+        let error = format!(
+            "KEYS examines at most {EXAMINED_KEYS_MAX} keys, and returns at most {listed_keys} keys and \
+             {listed_bytes} bytes: use SCAN, or start the pattern with a longer prefix"
+        );
+        call.quota.report_oversized(&call.caller, "keys", &error);
+        return Err(Error::new(Reason::TooLarge, error));
+    };
+    Ok(Value::Array(names))
+}
+
+/// The most keys that a listing examines, and the most keys and bytes that it returns.
+#[derive(Clone, Copy)]
+pub(super) struct ListLimits {
+    pub examined_keys: usize,
+    pub keys: usize,
+    pub bytes: usize,
+}
+
+/// Returns the names of the reader's keys that exist at one instant and match, unless they exceed `limits`.
+pub(super) async fn list_at_one_instant(
+    gateway: &Gateway,
+    reader: &mut KeySetReader,
+    limits: ListLimits,
+    matches: &(dyn Fn(&v1::Entry) -> bool + Sync),
+) -> Result<Option<Vec<Value>>, Error> {
+    let call = reader.call().clone();
     loop {
         reader.begin_attempt().await?;
         let mut found = FoundKeys::default();
         let visit = |entry: &v1::Entry, expires_at_ms: Option<u64>| {
-            if glob.matches(&name_of(&entry.key)) {
-                found.push(call, entry, expires_at_ms);
+            if matches(entry) {
+                found.push(&call, entry, expires_at_ms);
             }
-            found.continue_within(listed_keys, listed_bytes)
+            found.continue_within(limits.keys, limits.bytes)
         };
-        if reader.visit_keys(EXAMINED_KEYS_MAX, visit).await?.is_none() {
-            let error = format!(
-                "KEYS examines at most {EXAMINED_KEYS_MAX} keys, and returns at most {listed_keys} keys and \
-                 {listed_bytes} bytes: use SCAN, or start the pattern with a longer prefix"
-            );
-            call.quota.report_oversized(&call.caller, "keys", &error);
-            return Err(Error::new(Reason::TooLarge, error));
+        if reader.visit_keys(limits.examined_keys, visit).await?.is_none() {
+            return Ok(None);
         }
-        if found.remove_expired(gateway, &reader).await? && reader.is_unchanged().await? {
-            return Ok(Value::Array(found.keys.iter().map(|(key, _)| Value::Bulk(name_of(key))).collect()));
+        if found.remove_expired(gateway, reader).await? && reader.is_unchanged().await? {
+            return Ok(Some(found.keys.iter().map(|(key, _)| Value::Bulk(name_of(key))).collect()));
         }
     }
 }
@@ -257,10 +281,14 @@ pub(super) async fn count_databases(
     Ok(counts)
 }
 
-/// Returns the number of keys of `database` that the caller may read. It reflects all acknowledged writes.
-/// No writer waits, so it is not of one instant.
+/// Returns the number of keys of `database` that the caller may read. Before cluster version 3, it reflects
+/// all acknowledged writes but is not of one instant.
 async fn count_keys(gateway: &Gateway, call: &Call, database: u8) -> Result<Value, Error> {
     let prefixes = readable_prefixes(&call.caller, database, b"")?;
+    let counting = gateway.count_prefixes(call, database, prefixes.clone(), COUNTED_KEYS_MAX as u32);
+    if let Some(count) = Box::pin(counting).await? {
+        return Ok(number(count));
+    }
     if prefixes != [database_prefix(database)] {
         let count = count_by_scan(gateway, call, prefixes, EXAMINED_KEYS_MAX).await?;
         let too_many =

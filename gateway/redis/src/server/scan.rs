@@ -15,6 +15,8 @@
 //! is correct. But a client that keeps changing nodes would never finish. The last pass therefore needs no
 //! table: it goes in the order of the keys' hashes, and its position is a hash. Each of its calls has to read
 //! the whole shard.
+//!
+//! An iteration that ends with its first call returns the keys of one instant.
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::ops::ControlFlow;
@@ -30,7 +32,7 @@ use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::slot::shard_of_range;
 use parking_lot::Mutex;
 
-use super::keyspace::keys_request;
+use super::keyspace::{ListLimits, keys_request, list_at_one_instant};
 use super::{Server, answer, is, quote};
 use crate::commands::table::{Command, Flags, Handler};
 use crate::overlay::access::{name_of, readable_prefixes};
@@ -205,26 +207,62 @@ fn scan_in_batch(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 
 /// Runs one call, and returns the next cursor and the keys.
 async fn step(server: &Server, call: &Call, arguments: &Arguments) -> Result<(u64, Matches), Error> {
-    let Arguments { database, cursor, glob, count, .. } = arguments;
-    let prefixes = readable_prefixes(&call.caller, *database, glob.prefix())?;
+    let prefixes = readable_prefixes(&call.caller, arguments.database, arguments.glob.prefix())?;
     drop(server.gateway().begin_on_keys(call.deadline()).await?);
-    if *cursor == 0 {
-        // One merged scan of all shards ends a small iteration, which would otherwise read each shard.
-        let mut matches = Matches::default();
-        let limit = SINGLE_CALL_KEYS.max(*count);
-        let visit = |entry: &Entry, _: Option<u64>| {
-            matches.offer(arguments, entry);
-            if matches.bytes < RETURNED_BYTES_MAX {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        };
-        let mut reader = server.gateway().key_set_reader(call, prefixes.clone()).await?;
-        if Box::pin(reader.visit_keys(limit, visit)).await?.is_some() {
+    if arguments.cursor != 0 {
+        return read_shards(server, call, arguments, &prefixes).await;
+    }
+    loop {
+        if let Some(matches) = Box::pin(read_all(server, call, arguments, &prefixes)).await? {
             return Ok((0, matches));
         }
+        // The shards end in this call only if keys were deleted meanwhile. They are not of one instant.
+        let (next, matches) = Box::pin(read_shards(server, call, arguments, &prefixes)).await?;
+        if next != 0 {
+            return Ok((next, matches));
+        }
     }
+}
+
+/// Ends a small iteration with a merged scan of all shards. Returns `None` if there are too many keys.
+async fn read_all(
+    server: &Server,
+    call: &Call,
+    arguments: &Arguments,
+    prefixes: &[Bytes],
+) -> Result<Option<Matches>, Error> {
+    let gateway = server.gateway();
+    let limit = SINGLE_CALL_KEYS.max(arguments.count);
+    if let [prefix] = prefixes {
+        let page = gateway.scan_page(call, arguments.database, keys_request(prefix, limit)).await?;
+        if !page.more {
+            let mut matches = Matches::default();
+            page.entries.iter().for_each(|entry| matches.offer(arguments, entry));
+            return Ok(Some(matches));
+        }
+        if page.entries.len() == limit {
+            return Ok(None);
+        }
+    }
+    // Several prefixes or pages are validated like `KEYS`, which a longer iteration must not pay for.
+    let mut reader = gateway.key_set_reader(call, prefixes.to_vec()).await?;
+    if reader.visit_keys(limit, |_, _| ControlFlow::Continue(())).await?.is_none() {
+        return Ok(None);
+    }
+    let limits = ListLimits { examined_keys: limit, keys: limit, bytes: 2 * RETURNED_BYTES_MAX };
+    let matches = |entry: &Entry| arguments.matching_name(entry).is_some();
+    let keys = list_at_one_instant(gateway, &mut reader, limits, &matches).await?;
+    Ok(keys.map(|keys| Matches { keys, bytes: 0 }))
+}
+
+/// Reads the shards from the cursor on, and returns the next cursor and the keys.
+async fn read_shards(
+    server: &Server,
+    call: &Call,
+    arguments: &Arguments,
+    prefixes: &[Bytes],
+) -> Result<(u64, Matches), Error> {
+    let Arguments { database, cursor, count, .. } = arguments;
     let is_in_database = |key: &Bytes| split_database(key).is_some_and(|(own, _)| own == *database);
     let after = server.cursors.get(*cursor).filter(is_in_database);
     let shard = u32::try_from(cursor % u64::from(SHARDS_MAX)).unwrap_or(0);
@@ -235,7 +273,7 @@ async fn step(server: &Server, call: &Call, arguments: &Arguments) -> Result<(u6
         position = 0;
     }
     if pass == HASHED_PASS {
-        return Box::pin(read_by_hash(server, call, arguments, &prefixes, shard, position)).await;
+        return Box::pin(read_by_hash(server, call, arguments, prefixes, shard, position)).await;
     }
     let mut reader = ShardReader {
         server,
@@ -246,7 +284,7 @@ async fn step(server: &Server, call: &Call, arguments: &Arguments) -> Result<(u6
         remaining: *count,
         matches: Matches::default(),
     };
-    let next = reader.read_from(shard, &prefixes).await?;
+    let next = reader.read_from(shard, prefixes).await?;
     server.cursors.remove(*cursor);
     Ok((next, reader.matches))
 }

@@ -1,16 +1,22 @@
 //! The read path: point reads and scans, linearizable unless the client asks for a stale read.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use flotilla_proto::kv_v1::{Code, Consistency, Contender, Get, Reply, ScanPage};
+use flotilla_proto::kv_v1::{
+    Code, Consistency, Contender, Get, Holder, Reply, ReserveRequest, ScanPage, ScanValidation,
+};
 use flotilla_raft_store::Group;
 use flotilla_server::auth::Permission;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::txn::LockConflict;
 use flotilla_shardkv::api::{LockMode, Query, QueryResult, ScanQuery};
+use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::is_reserved;
 use flotilla_types::shares::Account;
+use flotilla_types::slot::key_in_shard;
 use flotilla_types::{GroupId, shard_of_key};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::command_handler::{CommandHandler, RoutedCommand, WAIT_TENTHS, timeout};
 use super::expiry::DueKeys;
@@ -18,6 +24,11 @@ use super::lock_queue::hide_key_locked;
 use super::reply::{denied, read_refusal};
 use crate::code_probe;
 use crate::load::counters::Access;
+
+/// The longest time for which one scan makes writes wait.
+const HOLD_MS_MAX: u32 = 1000;
+/// The longest wait for a slow clock. If a clock is further off, no wait would help.
+const SKEW_MS_MAX: u64 = 10_000;
 
 impl CommandHandler {
     pub(super) async fn get(&self, routed: &RoutedCommand, get: &Get) -> Reply {
@@ -57,6 +68,12 @@ impl CommandHandler {
         consistency: Consistency,
         timeout_ms: u32,
     ) -> Result<ScanPage, Reply> {
+        let validation = scan.validation.unwrap_or_default();
+        // Only the caller that began a hold knows its holder.
+        if let Some(holder) = validation.end_hold {
+            self.end_hold(holder).await;
+            return Ok(ScanPage::default());
+        }
         // `scan` is the range after the cursor has been applied, so a forged cursor cannot widen it.
         let checked = self.caller.check_range(Permission::Read, &scan.start, &scan.end);
         checked.map_err(|status| denied(gid, &status))?;
@@ -68,25 +85,30 @@ impl CommandHandler {
             scan.end = scan.start.clone();
         }
         let group = self.group(gid)?;
-        let query = |now_ms, locks| Query::Scan { scan: ScanQuery { locks, ..scan.clone() }, now_ms };
         let wait_deadline = Instant::now() + timeout(timeout_ms) * WAIT_TENTHS / 10;
         let contender = Contender { holder: None, account: self.caller.account(), age_ms: 0, timeout_ms };
-        let read = self.read_unlocked(&group, contender, query, consistency, || wait_deadline);
-        match tokio::time::timeout(timeout(timeout_ms), read).await {
-            Ok(Ok(QueryResult::Page(mut page))) => {
+        let read =
+            PageRead { handler: self, group: &group, scan: &scan, contender, consistency, wait_deadline };
+        match tokio::time::timeout(timeout(timeout_ms), Box::pin(read.run())).await {
+            Ok(Ok(mut page)) => {
                 self.record_scan(&scan, &page);
-                for row in page.rows.iter_mut().filter(|row| row.value.len() > self.value_bytes_max) {
+                let bytes_max = if validation.with_large_values { usize::MAX } else { self.value_bytes_max };
+                for row in page.rows.iter_mut().filter(|row| row.value.len() > bytes_max) {
                     row.omitted_bytes = std::mem::take(&mut row.value).len() as u64;
                 }
                 Ok(page)
             }
-            Ok(Ok(QueryResult::Reply(reply)) | Err(reply)) => Err(reply),
-            Ok(Ok(_)) => Err(Reply::refused(Code::NotReady, "the scan page is not ready: retry")),
+            Ok(Err(reply)) => Err(reply),
             Err(_) => {
                 let message = format!("the scan of group {gid} timed out");
                 Err(Reply { gid: gid.get(), ..Reply::refused(Code::Timeout, message) })
             }
         }
+    }
+
+    async fn end_hold(&self, holder: Holder) {
+        let contender = Contender { holder: Some(holder), ..Contender::default() };
+        let _ = Box::pin(self.reserve(ReserveRequest { contender, ..ReserveRequest::default() })).await;
     }
 
     fn record_scan(&self, scan: &ScanQuery, page: &ScanPage) {
@@ -132,6 +154,98 @@ impl CommandHandler {
     ) -> Result<(), Reply> {
         let locks = self.context.transactions.locks();
         locks.enter(account, [], 0, wait_deadline)?.wait_for(group, conflict).await
+    }
+}
+
+/// The read of one page, with the hold and the waits that its [`ScanValidation`] asks for.
+struct PageRead<'a> {
+    handler: &'a CommandHandler,
+    group: &'a Group<ShardKv>,
+    scan: &'a ScanQuery,
+    contender: Contender,
+    consistency: Consistency,
+    wait_deadline: Instant,
+}
+
+impl PageRead<'_> {
+    async fn run(&self) -> Result<ScanPage, Reply> {
+        let validation = self.scan.validation.unwrap_or_default();
+        if validation.hold_ms == 0 {
+            return self.read_as_of(validation.as_of_ms).await;
+        }
+        let hold_ms = validation.hold_ms.min(HOLD_MS_MAX);
+        let ends_at = Instant::now() + Duration::from_millis(hold_ms.into());
+        let hold = Box::pin(self.hold(ScanValidation { hold_ms, ..validation })).await;
+        loop {
+            let mut result = Box::pin(self.read_as_of(validation.as_of_ms)).await;
+            match (result.as_mut().ok().and_then(|page| page.summary.as_mut()), hold) {
+                // Each read waits for one transaction, and the hold keeps new ones out.
+                (Some(summary), Some(_)) if summary.is_locked && Instant::now() < ends_at => continue,
+                (Some(summary), _) => summary.hold = hold,
+                (None, Some(holder)) => self.handler.end_hold(holder).await,
+                (None, None) => {}
+            }
+            return result;
+        }
+    }
+
+    /// Reserves the range for a new holder, so that no client can renew a hold or choose its age. It counts
+    /// as one on keys that the user may not write: scans share it, and it delays other users within a quota.
+    async fn hold(&self, validation: ScanValidation) -> Option<Holder> {
+        let CommandHandler { context, caller, .. } = self.handler;
+        let prefix = &self.scan.covering_prefix;
+        caller.check_range(Permission::Read, prefix, &prefix_end(prefix)).ok()?;
+        let shard_count = context.topology.shard_count();
+        if self.scan.shards.iter().any(|shard| shard.get() >= shard_count) || self.scan.shards.is_empty() {
+            return None;
+        }
+        let holder = Holder { time_ms: context.env.clock.now_ms(), nonce: context.env.random.next_u64() };
+        let account = caller.account_for(validation.account);
+        let request = ReserveRequest {
+            gid: self.group.id().gid.get(),
+            contender: Contender { holder: Some(holder), account, age_ms: 0, timeout_ms: validation.hold_ms },
+            keys: self.scan.shards.iter().map(|shard| key_in_shard(*shard, shard_count)).collect(),
+            prefixes: vec![prefix.clone()],
+            lease_ms: validation.hold_ms,
+            ..ReserveRequest::default()
+        };
+        if self.handler.reserve(request).await.is_ok() {
+            return Some(holder);
+        }
+        self.handler.end_hold(holder).await;
+        None
+    }
+
+    /// Reads the page. If it has a key that another group's clock has expired, it waits for its own clock and
+    /// reads again, so that keys with one deadline vanish together.
+    async fn read_as_of(&self, as_of_ms: u64) -> Result<ScanPage, Reply> {
+        let now_ms = if as_of_ms == 0 { 0 } else { self.group.command_timestamp().await };
+        let page = self.read().await?;
+        let lag_ms = as_of_ms.saturating_sub(now_ms);
+        let is_due = page.summary.as_ref().is_some_and(|it| (1..=as_of_ms).contains(&it.next_deadline_ms));
+        if !is_due || now_ms == 0 || !(1..=SKEW_MS_MAX).contains(&lag_ms) {
+            return Ok(page);
+        }
+        let caught_up_at = Instant::now() + Duration::from_millis(lag_ms);
+        sleep_until(caught_up_at.min(self.wait_deadline)).await;
+        if caught_up_at > self.wait_deadline {
+            let message = format!(
+                "the leader's clock is {lag_ms} ms behind another's, and keys of the scan expire meanwhile: \
+                 retry, and check NTP on the nodes"
+            );
+            return Err(Reply { gid: self.group.id().gid.get(), ..Reply::refused(Code::NotReady, message) });
+        }
+        Box::pin(self.read()).await
+    }
+
+    async fn read(&self) -> Result<ScanPage, Reply> {
+        let Self { handler, group, scan, contender, consistency, wait_deadline } = *self;
+        let query = |now_ms, locks| Query::Scan { scan: ScanQuery { locks, ..scan.clone() }, now_ms };
+        match handler.read_unlocked(group, contender, query, consistency, || wait_deadline).await? {
+            QueryResult::Page(page) => Ok(page),
+            QueryResult::Reply(reply) => Err(reply),
+            _ => Err(Reply::refused(Code::NotReady, "the scan page is not ready: retry")),
+        }
     }
 }
 

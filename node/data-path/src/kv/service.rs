@@ -11,13 +11,14 @@ use flotilla_proto::kv_v1::{
     DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
     GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse,
     PollKeyRequest, PollKeyResponse, PollLockRequest, PollLockResponse, Reply, ReserveRequest,
-    ReserveResponse, ResetClockRequest, ResetClockResponse, ScanPage, ScanRequest, ScanResponse,
+    ReserveResponse, ResetClockRequest, ResetClockResponse, ScanOutput, ScanPage, ScanRequest, ScanResponse,
 };
 use flotilla_resources::blocking::poll_blocking_if;
 use flotilla_server::metrics::{Operation, Outcome};
 use flotilla_server::quota::{ClientQuota, Work};
 use flotilla_shardkv::api::{LockMode, ScanQuery};
 use flotilla_types::engine::prefix_end;
+use flotilla_types::keys::covering_prefix;
 use flotilla_types::limits::{SCAN_ROWS_MAX, SHARDS_MAX};
 use flotilla_types::{GroupId, ShardId};
 use futures::Stream;
@@ -241,6 +242,12 @@ fn parse_scan(request: &ScanRequest) -> Result<ScanQuery, Reply> {
     } else {
         return Err(invalid("a scan takes a prefix or a range, not both".to_owned()));
     };
+    let validation = request.validation;
+    let is_plain = request.key_set_prefixes.is_empty() && request.consistency() != Consistency::Stale;
+    if validation.is_some() && !is_plain {
+        return Err(invalid("a stale scan or one of key sets takes no validation: omit it".to_owned()));
+    }
+    let covering_prefix = covering_prefix(&start, &end);
     if !request.cursor.is_empty() {
         let cursor = ScanCursor::decode(&request.cursor).map_err(|error| invalid(error.to_string()))?;
         start = start.max(cursor.key.into());
@@ -252,16 +259,20 @@ fn parse_scan(request: &ScanRequest) -> Result<ScanQuery, Reply> {
         )));
     }
     let limit = if request.limit == 0 { PAGE_ROWS_DEFAULT } else { request.limit as usize };
+    let is_count = validation.is_some_and(|it| it.output() == ScanOutput::Count);
     Ok(ScanQuery {
         shards: request.shards.iter().copied().map(ShardId).collect(),
         start,
         end,
-        rows_max: limit.min(SCAN_ROWS_MAX),
+        // A count ignores the limit, and must not pass for a short scan.
+        rows_max: if is_count { SCAN_ROWS_MAX } else { limit.min(SCAN_ROWS_MAX) },
         keys_only: request.keys_only,
         key_set_prefixes: request.key_set_prefixes.clone(),
         include_sealed: request.include_sealed && request.consistency() == Consistency::Stale,
         // `CommandHandler::scan` chooses the mode of each read.
         locks: LockMode::default(),
+        validation,
+        covering_prefix,
     })
 }
 
@@ -276,6 +287,7 @@ fn page_response(page: ScanPage) -> ScanResponse {
             refusal: None,
             rows: page.rows,
             key_sets: page.key_sets,
+            summary: page.summary,
             databases: page.databases,
             cursor: cursor.unwrap_or_default().into(),
             config: page.config,

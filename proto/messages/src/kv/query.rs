@@ -8,7 +8,10 @@ use super::command::Write;
 use super::feed::{ChangesQuery, ShardChanges};
 use super::restore::RestoreState;
 use super::txn::{LockConflict, ReadVote, Txn};
-use super::{FreezeProof, GroupStatus, Reply, ScanRequest, ScanRow, TransferCursor, TransferReply};
+use super::{
+    FreezeProof, GroupStatus, Reply, ScanRequest, ScanRow, ScanSummary, ScanValidation, TransferCursor,
+    TransferReply,
+};
 
 /// A read of a shard group's state machine.
 #[derive(Clone, PartialEq, Debug)]
@@ -108,6 +111,10 @@ pub struct ScanQuery {
     pub key_set_prefixes: Vec<Bytes>,
     /// How to treat exclusive locks. A page ends before a locked key, so it waits only for a lock on `start`.
     pub locks: LockMode,
+    /// If present, the page has a [`ScanPage::summary`].
+    pub validation: Option<ScanValidation>,
+    /// With `validation`, a prefix of all keys of the range. It must be the same for all pages of a scan.
+    pub covering_prefix: Bytes,
 }
 
 /// The result of a [`Query`].
@@ -166,6 +173,8 @@ pub struct ScanPage {
     pub config: u64,
     /// The first shard's write counter.
     pub version: u64,
+    /// If requested, the state in which the page found its range.
+    pub summary: Option<ScanSummary>,
 }
 
 impl ScanRequest {

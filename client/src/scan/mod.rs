@@ -9,13 +9,20 @@
 //! group names the other shards that its page omits, for example because they have moved. Those shards become
 //! new sources at the position before that page. Every shard is thus in one source at all times, and the
 //! cached topology affects only the number of requests.
+//!
+//! If the first page turns out to hold the whole range, [`validation`] makes sure that it is of one instant.
+
+mod validation;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::time::Duration;
 
 use flotilla_proto::cursor::ScanCursor;
-use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, KeySet, ScanRequest, ScanResponse};
+use flotilla_proto::kv_v1::{
+    Code, CommandRequest, Consistency, KeySet, ScanOutput, ScanRequest, ScanResponse, ScanValidation,
+};
+use flotilla_types::cluster_version::THIRD;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::DATABASES;
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
@@ -26,6 +33,7 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use prost::Message;
 use tokio::time::Instant;
 
+use self::validation::Observed;
 use crate::attempt::{AttemptOutcome, classify_reply};
 use crate::client::Client;
 use crate::context::ClientContext;
@@ -47,6 +55,8 @@ const PAGE_BYTES: usize = 16 * SCAN_BYTES_MAX;
 /// The most rows of a fetch on the command stream. A longer one is an RPC of its own, which adds
 /// little to its cost and keeps it from delaying the replies to other operations.
 const STREAMED_ROWS_MAX: u32 = 256;
+/// The timeout of one attempt to count the keys of a group, which may be millions.
+const COUNT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How often a stale scan looks for a shard's best copy and fails to read it before it gives the shard up.
 const STALE_ATTEMPTS_MAX: u32 = 4;
@@ -109,9 +119,12 @@ impl Default for ScanOptions {
 
 /// A scan in progress, returned by [`Client::scan`].
 ///
-/// Keys are returned in ascending order and at most once. Every key that exists for the whole duration of the
-/// scan is returned, even if its shard moves or a cutover replaces the cluster. A scan is not a point-in-time
-/// read: it may or may not see concurrent writes, and it may see only part of a concurrent transaction.
+/// If the first page holds the whole range, it is a state that the range had at one instant during the call,
+/// with whole transactions. That needs cluster version 3, and does not hold for a stale scan.
+///
+/// A scan of several pages, or one that its limit cuts short, may or may not see concurrent writes, and may
+/// see only part of a transaction. It returns keys in ascending order and at most once. Every key that exists
+/// for its whole duration is returned, even if its shard moves or a cutover replaces the cluster.
 ///
 /// Besides the current page, a scan buffers up to about 1 MiB (or one larger row) for each group. While
 /// shards move, or if values are large, that can grow to as much for each shard. It holds no state on the
@@ -136,6 +149,12 @@ pub struct Scan {
     missing_shards: Vec<ShardId>,
     /// A bit for each database that has keys.
     databases: u32,
+    /// What each fetch asks for, as long as the first page may hold the whole range and need validation.
+    validation: Option<ScanValidation>,
+    /// What those fetches have reported.
+    observed: Observed,
+    /// The most rows, and bytes of keys and values, of a first page that is validated.
+    validated_max: (usize, usize),
 }
 
 /// Shards that are fetched with one request, and the rows fetched and not yet merged.
@@ -159,7 +178,11 @@ type Fetched = (u64, ScanResponse);
 
 impl Scan {
     pub(crate) fn new(client: Client, range: ScanRange, options: ScanOptions) -> Self {
+        let is_validated = !options.stale && client.config().cluster_version >= THIRD;
         Self {
+            validation: is_validated.then(ScanValidation::default),
+            observed: Observed::default(),
+            validated_max: (usize::MAX, usize::MAX),
             sources: Source::for_each_group(&client, &range, &Bytes::new()),
             client,
             range,
@@ -175,12 +198,25 @@ impl Scan {
         }
     }
 
-    /// Restricts a scan that has not started to the keys of one shard.
+    /// Makes a scan that has not started skip the validation of its first page.
+    #[doc(hidden)]
+    pub fn unvalidated(self) -> Self {
+        Self { validation: None, ..self }
+    }
+
+    /// Makes it validate only a first page of at most `rows` rows that has at most `bytes` of keys and
+    /// values, or a single row. Such a page has no omitted values.
+    #[doc(hidden)]
+    pub fn validated_up_to(self, rows: usize, bytes: usize) -> Self {
+        Self { validated_max: (rows, bytes), ..self }
+    }
+
+    /// Restricts it to the keys of one shard, and skips the validation.
     #[doc(hidden)]
     pub fn in_shard(mut self, shard: ShardId) -> Self {
         self.sources.iter_mut().for_each(|source| source.shards.retain(|other| *other == shard));
         self.sources.retain(|source| !source.shards.is_empty());
-        self
+        self.unvalidated()
     }
 
     /// Returns the next page of keys and values, or `None` at the end of the scan. A page is never empty.
@@ -193,6 +229,8 @@ impl Scan {
     /// * [`ClientError::Timeout`] or [`ClientError::Unreachable`] if any shard that must be read is
     ///   unavailable for the whole timeout. A stale scan skips such a shard instead, and the timeout applies
     ///   to each of its steps.
+    /// * [`ClientError::Timeout`] if the range fits into one page, and changes during every attempt to read
+    ///   it although its writers are made to wait.
     pub async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, VersionedValue)>>, ClientError> {
         let page = self.next_page_with_expiry().await?;
         Ok(page.map(|page| page.into_iter().map(|row| (row.key, row.found)).collect()))
@@ -236,7 +274,26 @@ impl Scan {
     pub async fn next_page_with_expiry(&mut self) -> Result<Option<Vec<ScannedKey>>, ClientError> {
         self.validate()?;
         let limit = self.client.limit(self.client.deadline());
-        while self.page_has_capacity() {
+        self.fill_page(limit).await?;
+        while self.is_whole() && !self.validate_page(limit).await? {
+            // The range has outgrown the page, which therefore must not end the scan.
+            *self = self.new_pass(ScanValidation::default());
+            self.fill_page(limit).await?;
+        }
+        self.validation = None;
+        self.observed = Observed::default();
+        self.sources.iter_mut().for_each(|source| source.merged = 0);
+        self.is_first_page = false;
+        self.record_last_key();
+        let page = std::mem::take(&mut self.page);
+        self.remaining -= page.len();
+        self.page_bytes = 0;
+        Ok((!page.is_empty()).then_some(page))
+    }
+
+    /// Fetches and merges rows until the page is full or the range ends.
+    async fn fill_page(&mut self, limit: Instant) -> Result<(), ClientError> {
+        while self.page_has_capacity() || self.may_be_whole() {
             if self.sources.iter().any(Source::needs_refill) {
                 let refilled = self.refill(self.client.deadline().min(limit)).await;
                 if self.client.has_successor() {
@@ -248,13 +305,7 @@ impl Scan {
                 break;
             }
         }
-        self.sources.iter_mut().for_each(|source| source.merged = 0);
-        self.is_first_page = false;
-        self.record_last_key();
-        let page = std::mem::take(&mut self.page);
-        self.remaining -= page.len();
-        self.page_bytes = 0;
-        Ok((!page.is_empty()).then_some(page))
+        Ok(())
     }
 
     fn record_last_key(&mut self) {
@@ -265,6 +316,11 @@ impl Scan {
 
     /// Starts new sources at the last merged key, in the cluster that has replaced the scan's.
     fn move_to_successor(&mut self) -> Result<(), ClientError> {
+        if let Some(validation) = self.validation {
+            // No row has been returned yet, and a pass must read a single cluster.
+            *self = self.new_pass(validation);
+            return Ok(());
+        }
         self.record_last_key();
         let mut cursor = Vec::new();
         if self.last_key.is_empty() {
@@ -314,8 +370,10 @@ impl Scan {
 
     /// Returns the index of every source whose buffer is empty or low, with the number of rows to fetch.
     fn plan_refill(&self) -> Vec<(usize, usize)> {
-        let page = self.options.page;
-        let allowed = self.remaining - self.page.len();
+        // One more row tells whether a full page holds the whole range.
+        let spare = usize::from(self.validation.is_some());
+        let page = self.options.page + spare;
+        let allowed = (self.remaining - self.page.len()).saturating_add(spare);
         // Many scans end after one page. One that has gone on reads ahead.
         let (wanted, rows_min) =
             if self.is_first_page { (page - self.page.len(), 1) } else { (2 * page, SOURCE_ROWS_MIN) };
@@ -455,6 +513,9 @@ impl Scan {
         if response.rows.first().is_some_and(|row| row.key == self.last_key) {
             response.rows.remove(0);
         }
+        if let Some(summary) = response.summary.take() {
+            self.observed.add(self.sources[index].shards[0], summary);
+        }
         self.sources[index].failures = 0;
         self.databases |= response.databases;
         if !response.omitted_shards.is_empty() {
@@ -490,7 +551,10 @@ impl Scan {
     }
 
     fn request(&self, source: &Source, rows: usize) -> ScanRequest {
+        // A hold outlasts the fetch that begins it.
+        let hold_ms = self.validation.filter(|_| source.cursor.is_empty()).map_or(0, |it| it.hold_ms);
         ScanRequest {
+            validation: self.validation.map(|validation| ScanValidation { hold_ms, ..validation }),
             shards: source.shards.iter().map(|shard| shard.get()).collect(),
             limit: u32::try_from(rows).unwrap_or(u32::MAX),
             keys_only: self.options.keys_only,
@@ -509,8 +573,11 @@ pub(crate) async fn fetch_page(
     let shard = ShardId(request.shards[0]);
     let limits = client.group_limits(shard);
     let _permit = client.acquire_call_permit(&limits, deadline).await?;
-    call_with_retry(client.context(), &ScanPageCall { request, shard }, client.call_options(shard, deadline))
-        .await
+    let mut options = client.call_options(shard, deadline);
+    if request.validation.is_some_and(|it| it.output() == ScanOutput::Count) {
+        options.attempt_timeout = COUNT_ATTEMPT_TIMEOUT;
+    }
+    call_with_retry(client.context(), &ScanPageCall { request, shard }, options).await
 }
 
 impl Client {

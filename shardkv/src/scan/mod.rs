@@ -12,6 +12,10 @@
 //! The page that starts at such a key waits for the lock, as a get does.
 //!
 //! A scan ends with the database in which it starts, so it never reaches the pages of collections.
+//!
+//! [`summary`] adds what a client needs to read a range of several groups at one instant, and counts keys.
+
+mod summary;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -24,7 +28,7 @@ use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::{EngineError, Reader, ShardId};
 
 use crate::api::txn::Intent;
-use crate::api::{Code, QueryResult, Reply, ScanPage, ScanQuery, ScanRow, ShardPhase};
+use crate::api::{Code, QueryResult, Reply, ScanOutput, ScanPage, ScanQuery, ScanRow, ShardPhase};
 use crate::expiry::Visibility;
 use crate::read::must_wait;
 use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace, ShardPrefix};
@@ -59,11 +63,28 @@ impl ShardKv {
         let first = query.shards[0];
         let config = self.served_reply(first, Reply::ok()).config;
         let version = self.state(first).counter;
-        let mut page = ScanPage { config, version, ..ScanPage::default() };
+        let page = ScanPage { config, version, ..ScanPage::default() };
         if !query.key_set_prefixes.is_empty() {
             return Ok(self.scan_key_sets(query, page));
         }
         let query = &ScanQuery { end: range_end(&query.start, &query.end), ..query.clone() };
+        let mut result = match query.validation.unwrap_or_default().output() {
+            ScanOutput::Rows => self.scan_rows(rows, query, now_ms, page)?,
+            ScanOutput::Versions | ScanOutput::Count => self.count(rows, query, now_ms, page)?,
+        };
+        if let (QueryResult::Page(page), Some(_)) = (&mut result, query.validation) {
+            self.summarize(query, now_ms, page);
+        }
+        Ok(result)
+    }
+
+    fn scan_rows(
+        &self,
+        rows: &dyn Reader,
+        query: &ScanQuery,
+        now_ms: u64,
+        mut page: ScanPage,
+    ) -> Result<QueryResult, EngineError> {
         let rows_max = if query.rows_max == 0 { SCAN_ROWS_MAX } else { query.rows_max.min(SCAN_ROWS_MAX) };
         let mut merge = Merge::new(rows, query, rows_max);
         for &shard in &query.shards {
@@ -96,7 +117,7 @@ impl ShardKv {
             let MergedShard { prefix, config, .. } = merge.shards[found.shard_index];
             let state = self.state(prefix.shard);
             let row = or_corrupt(DataRow::decode(&found.value.into()), "data")?;
-            match self.visibility(state, &found.key, &row, now_ms, None) {
+            match self.visibility_in_scan(query, state, &found.key, &row, now_ms) {
                 Visibility::Expired => skipped += 1,
                 // The page goes on as it will after the tick, so that one round of ticks is enough.
                 Visibility::NeedsTick => {
