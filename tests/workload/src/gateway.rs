@@ -160,6 +160,11 @@ impl GatewayClient {
         Box::pin(send_grpc(self.node(), request, idempotency_key, limit)).await
     }
 
+    pub async fn count(&self, prefix: &str) -> Result<u64, Status> {
+        let request = v1::CountRequest { prefix: prefix.to_owned().into() };
+        Ok(self.node().count(request).await?.into_inner().count)
+    }
+
     /// Reads the keys with `prefix`, resuming the scan after every `page_size` keys.
     pub async fn scan(&self, prefix: &str, page_size: usize) -> Result<Vec<(Bytes, OpReply)>, Status> {
         let prefix = Bytes::from(prefix.to_owned());

@@ -1,8 +1,8 @@
-//! Executes a scan and records it as one read per key in its range.
+//! Executes a count, or a scan as one read per key in its range.
 //!
-//! Each page of a scan is a consistent read of one shard, but different pages may be read at different times
-//! (see `wiki/Consistency.md`). Each key is therefore recorded as an independent read, by its own logical
-//! client, that spans the whole scan. A key that the scan did not return is recorded as absent. The keys must
+//! The pages of a scan may be read at different times (see `wiki/Consistency.md`). Each key is therefore an
+//! independent read, by its own logical client, that spans the whole scan. The transaction workload joins
+//! those of a single page into one. A key that the scan did not return is recorded as absent. The keys must
 //! be returned in order and without duplicates.
 
 use std::collections::BTreeSet;
@@ -62,6 +62,17 @@ pub(crate) async fn scan(
         outcome: OpOutcome::Ok(reply),
     };
     replies.map(operation).collect()
+}
+
+/// Counts the keys with `prefix`, through `gateway` if there is one. Returns `None` if that fails.
+pub(crate) async fn count(client: &Client, gateway: Option<&GatewayClient>, prefix: &str) -> Option<u64> {
+    let counting = async {
+        match gateway {
+            Some(gateway) => gateway.count(prefix).await.ok(),
+            None => client.count(prefix.to_owned()).await.ok(),
+        }
+    };
+    timeout(SCAN_TIMEOUT, Box::pin(counting)).await.ok()?
 }
 
 /// Returns the keys with `prefix` and the reply to a read of each.

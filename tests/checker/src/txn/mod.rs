@@ -12,7 +12,7 @@
 //!
 //! Every value is a sequence of *tokens*, each of which ends with `;` or `!`. A write adds one token that no
 //! other write uses, so a value identifies the transactions that produced it. A dump counts as one
-//! transaction that reads all keys.
+//! transaction that reads all keys, and a scan of one page as one that reads those of its range.
 //!
 //! # Limits
 //!
@@ -137,6 +137,7 @@ fn coverage(index: &TxnIndex<'_>, number: usize) -> impl Iterator<Item = &'stati
         ("txns_pipelined", is_acknowledged && entry.txn.position > 0),
         ("txns_else", is_acknowledged && entry.txn.kind == TxnKind::Else),
         ("txns_closure", is_acknowledged && entry.txn.kind == TxnKind::Closure),
+        ("txns_scanned", entry.txn.kind == TxnKind::Scan),
         ("txns_read_only", is_acknowledged && !writes && entry.txn.kind == TxnKind::Then),
     ];
     counters.into_iter().filter_map(|(name, applies)| applies.then_some(name))

@@ -1,5 +1,4 @@
-//! `KEYS` and `FLUSHDB` take effect at one instant, while keys are renamed or expire. `DBSIZE` counts what
-//! its client has written, and delays no writer.
+//! `KEYS`, `DBSIZE` and `FLUSHDB` take effect at one instant, while keys are renamed or expire.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -120,9 +119,7 @@ async fn run_round(world: &Arc<World>, client: &Client, round: u32) {
                 let names = keys.iter().filter(|key| key.ends_with(&format!(":{chain}")));
                 assert_eq!(names.count(), 1, "round {round}: {keys:?}");
             }
-            // Each shard is read at one instant, at which it has at most one name of a chain.
-            let counts = FILLERS..=FILLERS + CHAINS * world.shards() as usize;
-            assert!(counts.contains(&connection.size().await), "round {round}");
+            assert_eq!(connection.size().await, FILLERS + CHAINS, "round {round}");
             reads.set(reads.get() + 1);
         }
         assert_eq!(connection.run("FLUSHDB").await, "+OK", "round {round}");
@@ -475,14 +472,13 @@ fn dbsize_counts_a_collection_once_and_omits_expired_keys() {
 }
 
 #[test]
-fn loop_of_dbsize_makes_no_writer_wait() {
+fn loop_of_dbsize_in_one_group_makes_no_writer_wait() {
     scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
         Box::pin(scripted::place_leader(&world, &client, 1, 2)).await;
         // A writer creates a key during each of the reader's requests.
-        world.net.degrade(1, 2, Duration::from_millis(50), 0);
-        // Writers wait only for reservations, which the reader's node requests from the leader.
-        let reservations_of = async |command: &str, create: fn(usize) -> String| {
-            let before = scripted::messages(&world, "Reserve");
+        let delay = Duration::from_millis(50);
+        world.net.degrade(1, 2, delay, 0);
+        let slowest_beside = async |command: &str, create: fn(usize) -> String| {
             let is_done = Cell::new(false);
             let read = async {
                 for _ in 0..5 {
@@ -491,11 +487,10 @@ fn loop_of_dbsize_makes_no_writer_wait() {
                 }
                 is_done.set(true);
             };
-            tokio::join!(slowest_write(&world, &is_done, 0, create), read);
-            scripted::messages(&world, "Reserve") - before
+            tokio::join!(slowest_write(&world, &is_done, 0, create), read).0
         };
-        assert_eq!(reservations_of("DBSIZE", |step| format!("SET a{step} v")).await, 0);
-        assert_eq!(reservations_of("DBSIZE", |step| format!("SET b{step} v EX 60")).await, 0);
-        assert_ne!(reservations_of("KEYS *x", |step| format!("SET c{step} v")).await, 0);
+        assert!(slowest_beside("DBSIZE", |step| format!("SET a{step} v")).await < delay);
+        assert!(slowest_beside("DBSIZE", |step| format!("SET b{step} v EX 60")).await < delay);
+        assert!(slowest_beside("KEYS *x", |step| format!("SET c{step} v")).await > delay);
     });
 }

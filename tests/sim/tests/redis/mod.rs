@@ -23,6 +23,7 @@ fn run_seed(seed: u64, flags: &str) -> SeedSummary {
 fn redis_clients_keep_program_order_under_faults_and_moves() {
     let names = [
         "txns_pipelined",
+        "txns_scanned",
         "redis_keys_pipelined",
         "redis_lists_multi",
         "redis_lists_eval",

@@ -265,11 +265,22 @@ impl RedisClient {
     }
 
     /// Returns the keys that start with `prefix`, or `None` if `KEYS` fails.
-    pub async fn keys(&self, prefix: &str) -> Option<Vec<String>> {
-        let command = cmd("KEYS").arg(format!("{prefix}*")).clone();
+    ///
+    /// With `uses_scan`, it sends one `SCAN`, for which the keys must be few.
+    pub async fn keys(&self, prefix: &str, uses_scan: bool) -> Option<Vec<String>> {
+        let mut command = cmd(if uses_scan { "SCAN" } else { "KEYS" });
+        if uses_scan {
+            command.arg(0).arg("MATCH");
+        }
+        command.arg(format!("{prefix}*"));
         let reply = self.call(vec![(command, Access::Read)], None).await.remove(0).0.ok()?;
         self.count_ack("listing");
-        Some(redis::from_redis_value(reply).expect("KEYS returns strings"))
+        if !uses_scan {
+            return Some(redis::from_redis_value(reply).expect("KEYS returns strings"));
+        }
+        let (cursor, keys): (u64, _) = redis::from_redis_value(reply).expect("a cursor and strings");
+        assert_eq!(cursor, 0, "SCAN of {prefix} has not ended");
+        Some(keys)
     }
 
     /// Sends a pipeline of `commands`, which semicolons separate, and returns the last reply.

@@ -9,6 +9,7 @@ use flotilla_checker::txn::{ACCOUNT_PREFIX, ACCOUNTS, LEASE_PREFIX, OPENING_BALA
 use flotilla_env::Rng;
 
 use super::client::TxnClient;
+use crate::keys::KeyRange;
 use crate::ttl::{LONG_TTL, SHORT_TTL_SUFFIX};
 use crate::txn_request::KeyAction;
 
@@ -18,6 +19,10 @@ const LEASE_TTL_MS: std::ops::Range<u64> = 10..600;
 /// Returns both keys of every account.
 pub(super) fn all_keys() -> Vec<String> {
     (0..ACCOUNTS).flat_map(account_keys).collect()
+}
+
+fn accounts_range() -> KeyRange {
+    KeyRange { prefix: ACCOUNT_PREFIX.to_owned(), names: all_keys() }
 }
 
 /// Executes one random operation, and returns whether it was acknowledged.
@@ -44,13 +49,15 @@ pub(super) async fn run_one(client: &TxnClient, rng: &Rng) -> bool {
             client.one_shot(&keys, &seen, [then, lease()].concat(), lease()).await.is_some()
         }
         40..58 => client.closure(&keys, &decide).await,
-        58..63 if client.speaks_redis() => {
+        58..62 if client.speaks_redis() => {
             client.check_listing(ACCOUNT_PREFIX, names_each_account_once).await
         }
-        58..72 => client.read(&all_keys()).await.is_some(),
-        72..75 => client.closure(&all_keys(), &|_| Vec::new()).await,
-        75..84 => client.read(&keys).await.is_some(),
-        84..94 => {
+        58..69 => client.read(&all_keys()).await.is_some(),
+        69..72 => client.closure(&all_keys(), &|_| Vec::new()).await,
+        72..77 => client.scan(accounts_range()).await,
+        77..79 => client.check_count(accounts_range(), ACCOUNTS as u64).await,
+        79..85 => client.read(&keys).await.is_some(),
+        85..94 => {
             let then = [write_lease(client, rng), vec![(keys[0].clone(), Action::Get)]].concat();
             client.one_shot(&[], &[], then, Vec::new()).await.is_some()
         }

@@ -21,7 +21,7 @@ use crate::gateway::{GatewayClient, GatewayRequest};
 use crate::keys::KeyRange;
 use crate::options::SHORT_TIMEOUT;
 use crate::redis::RedisClient;
-use crate::scan::scan;
+use crate::scan::{count, scan};
 use crate::txn_request::{KeyAction, TxnReply, TxnRequest};
 
 /// Chooses a closure's further actions from the values that it has read. It is called for each run.
@@ -125,21 +125,57 @@ impl TxnClient {
         results.iter().all(|(result, _)| result.is_ok())
     }
 
-    /// Scans a range, and records a separate read for each key. Returns whether the scan completed.
+    /// Scans a range. It records one read of all keys if they fit into one page, and otherwise a separate
+    /// read for each key. Returns whether the scan completed.
     pub async fn scan(&self, range: KeyRange) -> bool {
-        let page_size = 1 + self.rng.index(5);
+        let page_size = if self.rng.permille(500) { 1 + self.rng.index(5) } else { range.names.len().max(1) };
         let reads =
             Box::pin(scan(&self.client, self.gateway.as_ref(), &self.context, range, page_size)).await;
-        reads.into_iter().map(|read| self.record_operation(read)).filter(|is_ok| *is_ok).count() > 0
+        let reply = |read: &Operation| {
+            if let OpOutcome::Ok(reply) = &read.outcome { Some(reply.clone()) } else { None }
+        };
+        let found = reads.iter().filter_map(reply).filter(|reply| reply.value.is_some()).count();
+        let is_whole = found < page_size && self.options.marks_transactions;
+        let Some(first) = reads.first().filter(|_| is_whole) else {
+            return reads.into_iter().map(|read| self.record_operation(read)).filter(|is_ok| *is_ok).count()
+                > 0;
+        };
+        let mut steps = Vec::new();
+        for read in &reads {
+            push_step(&mut steps, read.key.clone(), &Action::Get, reply(read).as_ref());
+        }
+        let timestamps = (first.called_ns, first.returned_ns.unwrap_or(first.called_ns));
+        self.record(self.client_id, TxnKind::Scan, 0, steps, timestamps, TxnOutcome::Committed);
+        true
+    }
+
+    /// Counts the keys of `range`, and reports a violation unless there are `expected`, or none. The latter
+    /// is recorded as a read. Returns whether the count completed.
+    pub async fn check_count(&self, range: KeyRange, expected: u64) -> bool {
+        let called_ns = self.context.stopwatch().now_ns();
+        let counting = count(&self.client, self.gateway.as_ref(), &range.prefix);
+        let Some(count) = Box::pin(counting).await else { return false };
+        let at_ns = self.context.stopwatch().now_ns();
+        if self.options.marks_transactions && count == 0 {
+            let absent = |key: String| Step { key: key.into(), access: Access::Read(None), version: None };
+            let steps = range.names.into_iter().map(absent).collect();
+            self.record(self.client_id, TxnKind::Scan, 0, steps, (called_ns, at_ns), TxnOutcome::Committed);
+        } else if self.options.marks_transactions && count != expected {
+            let message = format!("a count found {count} keys under {}, which has {expected}", range.prefix);
+            let violation = Violation { at_ns, check: "bank".to_owned(), message, key: None };
+            self.context.sink().put(HistoryLine::Violation(violation));
+        }
+        true
     }
 
     /// Lists the keys with `prefix` over Redis, and reports a violation unless the list `is_possible`.
     /// Returns whether it was acknowledged.
     pub async fn check_listing(&self, prefix: &str, is_possible: fn(&[String]) -> bool) -> bool {
         let redis = self.redis.as_ref().expect("only a Redis client lists keys");
-        let Some(keys) = Box::pin(redis.keys(prefix)).await else { return false };
+        let uses_scan = self.options.marks_transactions && self.rng.permille(500);
+        let Some(keys) = Box::pin(redis.keys(prefix, uses_scan)).await else { return false };
         if !is_possible(&keys) {
-            let message = format!("KEYS returned a set of keys that never existed: {keys:?}");
+            let message = format!("KEYS or SCAN returned a set of keys that never existed: {keys:?}");
             let at_ns = self.context.stopwatch().now_ns();
             let violation = Violation { at_ns, check: "bank".to_owned(), message, key: None };
             self.context.sink().put(HistoryLine::Violation(violation));

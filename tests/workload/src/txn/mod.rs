@@ -67,6 +67,9 @@ pub struct TxnOptions {
     pub uses_gateway: bool,
     /// Whether some transactions are repeated with an idempotency key.
     pub uses_idempotency_keys: bool,
+    /// Whether the cluster has had version 3 from its start, so that events say where their transaction ends,
+    /// and short scans and counts are read at one instant.
+    pub marks_transactions: bool,
 }
 
 impl TxnOptions {
@@ -84,6 +87,7 @@ impl TxnOptions {
             retention: Duration::ZERO,
             uses_gateway: false,
             uses_idempotency_keys: true,
+            marks_transactions: false,
         }
     }
 

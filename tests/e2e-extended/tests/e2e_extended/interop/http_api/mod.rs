@@ -5,6 +5,7 @@
 mod access;
 mod curl;
 mod keys;
+mod listing;
 mod openapi;
 mod txn;
 mod watch;
