@@ -13,7 +13,7 @@ use flotilla_types::slot::SLOTS;
 use flotilla_types::slot_of_key;
 use redis::cmd;
 
-use super::connection::{Access, Connection, parse};
+use super::connection::{Access, parse};
 use super::reader::{Reader, on};
 use crate::exit;
 use crate::table::format_ranges;
