@@ -196,7 +196,7 @@ mod tests {
             let mut body = receive(&message(1, &corrupt), &ClientQuota::standalone());
             let status = loop {
                 match body.frame().await.expect("an error before the end") {
-                    Ok(frame) => assert!(matches!(frame.data_ref().expect("data")[..], [0, 0, 0, 0, 1..])),
+                    Ok(frame) => assert!(matches!(frame.data_ref().expect("data")[..], [0, 0, 0, 0, 4..=6])),
                     Err(status) => break status,
                 }
             };

@@ -103,7 +103,7 @@ pub(super) struct Server {
 
 impl Server {
     /// Creates the state of a node that has no connections yet.
-    fn new(executor: Executor, access: Access, info: NodeInfo, serving_check: ServingCheck) -> Arc<Self> {
+    pub fn new(executor: Executor, access: Access, info: NodeInfo, serving_check: ServingCheck) -> Arc<Self> {
         Arc::new_cyclic(|server| Self {
             scripts: Scripts::new(executor.gateway().env()),
             executor,

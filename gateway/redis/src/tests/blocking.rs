@@ -47,7 +47,7 @@ impl Node {
         let executor = Executor::new(gateway_in(&store.environment()));
         let access = Access::new(Enforcement::On);
         access.set_rules(&rules(["", ""]));
-        Self { store, server: Server::new(executor, access, INFO) }
+        Self { store, server: Server::new(executor, access, INFO, Box::new(|| None)) }
     }
 
     /// Returns a new client's task once its command has blocked or ended.
