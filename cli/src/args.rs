@@ -129,9 +129,9 @@ pub enum Command {
     Watch(Box<crate::watch::WatchArgs>),
     /// Run a command while holding a lock
     Lock(crate::lock::LockArgs),
-    /// Load tab-separated keys and values from a file, or copy a running Redis
+    /// Load an export, TSV or CSV, or copy a running Redis
     Import(ImportArgs),
-    /// Write all keys and values to a file
+    /// Write the keys to a file, as they are at one instant
     Export(ExportArgs),
     /// Administer groups, shards, replicas, nodes and cluster settings
     Ctl(CtlArgs),

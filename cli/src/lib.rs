@@ -48,6 +48,7 @@ mod monitor;
 mod node;
 pub mod output;
 mod panic;
+mod paths;
 mod ports;
 pub mod probe;
 mod process;
@@ -126,8 +127,8 @@ pub fn main() -> ExitCode {
 
 fn parse_args() -> Result<Args, clap::Error> {
     // Clap returns a help text as an error. Only then is it worth the time to lay out the lists of commands.
-    let matches =
-        Args::command().try_get_matches().or_else(|_| help::grouped(Args::command()).try_get_matches());
+    let command = || paths::expand_home(Args::command());
+    let matches = command().try_get_matches().or_else(|_| help::grouped(command()).try_get_matches());
     let matches = matches.map_err(|error| help::suggest_synonym(Args::command(), error))?;
     let mut args = Args::from_arg_matches(&matches).map_err(|error| error.format(&mut Args::command()))?;
     let is_default = |flag| matches.value_source(flag) == Some(ValueSource::DefaultValue);

@@ -232,7 +232,7 @@ impl Policy {
         let reason = match rights.state {
             UserState::Enabled => return Ok(rights),
             UserState::Disabled => "is disabled",
-            UserState::Restored => "came from a backup",
+            UserState::Restored => "came from a backup or a recovery",
         };
         let name = &rights.name;
         Err(unauthenticated(&format!(

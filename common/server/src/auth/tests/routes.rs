@@ -151,7 +151,7 @@ async fn every_rpc_admits_exactly_the_callers_that_it_should() {
 async fn every_http_route_admits_exactly_the_callers_that_it_should() {
     let routes = [
         ("/healthz /readyz /v1/openapi.json / /assets/main.js", Rank::Unauthenticated),
-        ("/api/overview /api/databases/1/keys /api/databases/1/preview", Rank::User),
+        ("/api/overview /api/databases/1/keys /api/databases/1/key", Rank::User),
         ("/api/move /api/cancel-move /api/transfer-leader /api/drain", Rank::Admin),
         ("/metrics /v1/kv /v1/kv/key /v1/ttl/key /v1/kv/healthz /v1/openapi.json/x", Rank::User),
         ("/v1/kv/../../healthz /v1/kv?/healthz /v1/%6fpenapi.json", Rank::User),
