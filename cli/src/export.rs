@@ -1,90 +1,99 @@
-//! `flotilla export`: writes all keys in the format that `import` reads ([`crate::lines`]).
+//! `flotilla export`: writes keys in the format that `import` reads ([`crate::lines`]).
 //!
-//! A scan returns the strings of database 0, in key order. Collections and the other databases are read
-//! through a Redis port, which is used only if there are any.
+//! An [`Export`] returns them as they were at one instant. With `--stale`, a scan returns the strings of
+//! database 0 instead.
 
+use std::ffi::OsString;
 use std::fs::{File, Permissions};
-use std::io::{self, BufWriter, ErrorKind, Write};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use flotilla_client::{Scan, ScanOptions, ScanRange, ScannedKey};
+use flotilla_client::export::{Export, Row};
+use flotilla_client::{Client, ClientError, Scan, ScanOptions, ScanRange, ScannedKey};
+use flotilla_types::keys::DATABASES;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
 use crate::GlobalArgs;
-use crate::lines::{self, HEADER, RedisCommand, TRAILER, TRAILER_INCOMPLETE};
+use crate::lines::{self, HEADER, TRAILER, TRAILER_INCOMPLETE};
 use crate::output::Existing;
 use crate::progress::Progress;
-use crate::redis_copy::{Connection, Reader, Sink};
 use crate::stop::ShutdownSignals;
 use crate::{connect, data, duration, exit, output, probe, table};
 
 /// Arguments of `flotilla export`.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "An export holds the value and the expiry time of every key, but not its version; see \
-        `flotilla import --help` for the format. FILE appears only when the export has ended, and `import` \
-        refuses an export that was cut short. An export is not a point-in-time snapshot: concurrent writes \
-        may or may not be included. For a consistent copy with versions, use `flotilla backup start`."
+    after_help = "An export is the state of the whole cluster at one instant. Writes wait for a moment at its \
+        start, and then go on. It holds the value and the expiry time of every key, with Redis collections and \
+        databases; see `flotilla import --help` for the format. FILE appears only when the export has ended, \
+        and `import` refuses an export that was cut short. For a copy with versions and users, use `flotilla \
+        backup start`."
 )]
 pub struct ExportArgs {
     /// Output file; `-` writes to stdout
     file: PathBuf,
+    /// Export only the keys with this prefix, from each Redis database in which you may read them
+    #[arg(long, allow_negative_numbers = true)]
+    prefix: Option<OsString>,
     /// Replace FILE if it exists. An export that lacks shards never replaces a file
     #[arg(long)]
     overwrite: bool,
-    /// Read each shard from its newest reachable replica, which needs no quorum and may miss recent writes.
-    /// Exits with 4 if a shard has no reachable replica, or if there are Redis collections or keys in
-    /// databases 1 to 15, which it omits
+    /// Read each shard from its newest reachable replica, which needs no quorum, may miss recent writes and
+    /// is not at one instant. Exits with 4 if a shard has no reachable replica, or if there are Redis
+    /// collections or keys in databases 1 to 15, which it omits
     #[arg(long)]
     stale: bool,
 }
 
-/// The number of exported keys, and the total size of the keys and their values.
+/// What an export has written.
+#[derive(Default)]
 struct Totals {
     keys: u64,
+    /// The size of the keys and their values.
     bytes: u64,
+    /// The finished scan of a stale export.
+    stale_scan: Option<Scan>,
     /// Whether a stale export has omitted collections or other databases.
     omits_redis_keys: bool,
 }
 
 /// The output of an export.
 struct Destination<'a> {
-    out: BufWriter<&'a mut dyn Write>,
+    out: &'a mut dyn Write,
     name: &'a str,
-    progress: Progress,
+    /// The lines that have not been written yet.
+    text: Vec<u8>,
     totals: Totals,
 }
 
 /// Runs `flotilla export`.
 pub async fn run(global: &GlobalArgs, args: ExportArgs) -> Result<()> {
-    let client = connect::for_many_operations(global, 1).await?;
     let started = Instant::now();
-    let mut scan = client.scan(ScanRange::All, ScanOptions { stale: args.stale, ..ScanOptions::default() });
     let is_stdout = args.file == Path::new("-");
     let totals = if is_stdout {
         // Unlike for other commands, a closed pipe is a failure: the reader does not have the whole export.
-        Box::pin(copy(global, &args, &mut scan, &mut output::Stdout, "standard output")).await?
+        Box::pin(copy(global, &args, &mut output::Stdout, "standard output")).await?
     } else {
-        copy_to_file(global, &args, &mut scan).await?
+        Box::pin(copy_to_file(global, &args)).await?
     };
-    let summary = summary(global, &totals, &scan, started.elapsed());
+    let summary = summary(global, &totals, started.elapsed());
     if is_stdout {
         output::stderr_line(summary);
-        return ensure_complete(&scan, &totals);
+        return ensure_complete(&totals);
     }
     // A closed stdout counts as success, which must not hide that shards are missing.
     let printed = output::line(summary);
-    ensure_complete(&scan, &totals).and(printed)
+    ensure_complete(&totals).and(printed)
 }
 
 /// Writes the export under a new temporary name, and renames it once it is durable. An error or a signal
 /// deletes the temporary file.
-async fn copy_to_file(global: &GlobalArgs, args: &ExportArgs, scan: &mut Scan) -> Result<Totals> {
+async fn copy_to_file(global: &GlobalArgs, args: &ExportArgs) -> Result<Totals> {
     let path = &args.file;
     let name = args.file.display().to_string();
     let dir = output::dir_of(path);
@@ -95,16 +104,16 @@ async fn copy_to_file(global: &GlobalArgs, args: &ExportArgs, scan: &mut Scan) -
     builder.prefix("flotilla-export-").suffix(".partial").permissions(permissions);
     let mut file = builder.tempfile_in(dir).with_context(|| format!("cannot create {name}"))?;
     let totals = tokio::select! {
-        copied = Box::pin(copy(global, args, scan, file.as_file_mut(), &name)) => copied?,
+        copied = Box::pin(copy(global, args, file.as_file_mut(), &name)) => copied?,
         signal = signals.next() => {
             return Err(exit::failure(format!("the export was stopped by {signal}; {name} was not written")));
         }
     };
     file.as_file().sync_all().with_context(|| format!("cannot write to {name}"))?;
     // An incomplete export never replaces a file.
-    let existing = if ensure_complete(scan, &totals).is_ok() { existing } else { Existing::Keep };
+    let existing = if ensure_complete(&totals).is_ok() { existing } else { Existing::Keep };
     if let Err(error) = publish(file, path, existing) {
-        ensure_complete(scan, &totals).context(error.to_string())?;
+        ensure_complete(&totals).context(error.to_string())?;
         return Err(error);
     }
     let synced = File::open(dir).and_then(|dir| dir.sync_all()).or_else(ignore_unsupported);
@@ -137,10 +146,10 @@ fn publish(file: NamedTempFile, path: &Path, existing: Existing) -> Result<()> {
     Err(exit::failure(format!("{path} was left unchanged ({}), and the export is in {kept}", failed.error)))
 }
 
-fn ensure_complete(scan: &Scan, totals: &Totals) -> Result<()> {
+fn ensure_complete(totals: &Totals) -> Result<()> {
     const OMITTED: &str = "--stale omits Redis collections and databases 1 to 15; restore the quorum and \
                            export without it, or take them from a backup";
-    match data::ensure_complete(scan) {
+    match totals.stale_scan.as_ref().map_or(Ok(()), data::ensure_complete) {
         Ok(()) if totals.omits_redis_keys => {
             Err(exit::incomplete(format!("the output is incomplete, because {OMITTED}")))
         }
@@ -149,114 +158,122 @@ fn ensure_complete(scan: &Scan, totals: &Totals) -> Result<()> {
     }
 }
 
-async fn copy(
-    global: &GlobalArgs,
-    args: &ExportArgs,
-    scan: &mut Scan,
-    out: &mut dyn Write,
-    name: &str,
-) -> Result<Totals> {
-    let progress = Progress::count(if args.stale { None } else { expected_keys(global).await });
-    let totals = Totals { keys: 0, bytes: 0, omits_redis_keys: false };
-    let mut destination = Destination { out: BufWriter::new(out), name, progress, totals };
-    let mut reader = None;
-    let mut text = Vec::new();
-    destination.append(format!("{HEADER}\n").as_bytes())?;
-    destination.finish_keys(0)?;
-    while let Some(page) = scan.next_page_with_expiry().await? {
-        text.clear();
-        let mut collections = Vec::new();
-        for ScannedKey { key, found, expires_at_ms, .. } in &page {
-            if found.value_type.is_collection() {
-                collections.push(key.clone());
-            } else {
-                lines::format_line(&mut text, key, &found.value, *expires_at_ms);
-                destination.totals.bytes += (key.len() + found.value.len()) as u64;
-            }
-        }
-        destination.append(&text)?;
-        destination.finish_keys(page.len() - collections.len())?;
-        if args.stale {
-            destination.totals.omits_redis_keys |= !collections.is_empty();
-        } else if !collections.is_empty() {
-            connected(global, &mut reader).await?.read(&collections, &mut destination).await?;
-            destination.finish_keys(collections.len())?;
-        }
-    }
+async fn copy(global: &GlobalArgs, args: &ExportArgs, out: &mut dyn Write, name: &str) -> Result<Totals> {
+    let mut destination = Destination { out, name, text: Vec::new(), totals: Totals::default() };
+    // The header comes before any failure, so that `import` finds an export that was cut short.
+    destination.write_line(HEADER)?;
+    let client = connect::for_many_operations(global, 1).await?;
+    let prefix = args.prefix.clone().map(data::argument_bytes).unwrap_or_default();
     if args.stale {
-        destination.totals.omits_redis_keys |= !scan.other_databases().is_empty();
-    } else {
-        for database in scan.other_databases() {
-            copy_database(connected(global, &mut reader).await?, database, &mut destination).await?;
-        }
+        Box::pin(copy_stale(&client, prefix, &mut destination)).await?;
+        return Ok(destination.totals);
     }
-    let trailer = match (data::format_missing_shards(scan), destination.totals.omits_redis_keys) {
-        (None, false) => format!("{TRAILER}\n"),
-        (Some(shards), false) => format!("{TRAILER_INCOMPLETE}{shards}\n"),
-        (shards, true) => format!(
-            "{TRAILER_INCOMPLETE}{}; omitted: Redis collections and databases 1 to 15\n",
-            shards.as_deref().unwrap_or("none")
-        ),
-    };
-    destination.append(trailer.as_bytes())?;
-    destination.finish_keys(0)?;
+    let progress = Progress::count(if prefix.is_empty() { expected_keys(global).await } else { None });
+    let mut export = Export::begin(&client, prefix.clone()).await?;
+    let copied = copy_rows(&mut export, &mut destination, &progress).await;
+    let databases: Vec<u8> =
+        (0..DATABASES).filter(|it| export.readable_databases() & (1 << it) != 0).collect();
+    export.release().await;
+    copied?;
+    if !prefix.is_empty() && databases.len() < DATABASES.into() {
+        progress.println(format_args!(
+            "note: the export covers only the Redis databases in which this user may read the prefix: \
+             {databases:?}"
+        ));
+    }
+    destination.write_line(TRAILER)?;
     Ok(destination.totals)
 }
 
-async fn connected<'a>(global: &GlobalArgs, reader: &'a mut Option<Reader>) -> Result<&'a mut Reader> {
-    match reader {
-        Some(reader) => Ok(reader),
-        None => Ok(reader.insert(Reader::new(Box::pin(Connection::to_cluster(global)).await?).await?)),
+async fn copy_rows(
+    export: &mut Export,
+    destination: &mut Destination<'_>,
+    progress: &Progress,
+) -> Result<()> {
+    loop {
+        let page = export.next_page().await;
+        let database = export.database();
+        let Some(rows) = page.map_err(|error| explain_denial(error, database))? else { return Ok(()) };
+        let keys = destination.totals.keys;
+        rows.iter().for_each(|row| destination.add_row(database, row));
+        destination.flush()?;
+        progress.set_label(table::format_bytes(destination.totals.bytes));
+        progress.advance(destination.totals.keys - keys);
     }
 }
 
-async fn copy_database(reader: &mut Reader, database: u8, destination: &mut Destination<'_>) -> Result<()> {
-    reader.select(database).await?;
-    check_readable(reader, database).await?;
-    let mut cursor = Some(0);
-    while let Some(keys) = reader.scan(&mut cursor).await? {
-        reader.read(&keys, destination).await?;
-        destination.finish_keys(keys.len())?;
-    }
-    // The grant may have been revoked meanwhile.
-    check_readable(reader, database).await
-}
-
-/// Checks that the user may read all keys of the selected `database`, because `SCAN` skips the others.
-async fn check_readable(reader: &mut Reader, database: u8) -> Result<()> {
-    // Grants are prefixes, so those that cover every key of one byte cover all keys.
-    let mut command = redis::cmd("EXISTS");
-    for byte in 0..=u8::MAX {
-        command.arg(&[byte][..]);
+fn explain_denial(error: ClientError, database: u8) -> anyhow::Error {
+    if database == 0 || error.kind() != flotilla_client::ErrorKind::Denied {
+        return error.into();
     }
     let note = format!(
         "database {database} has keys, so an export needs a role with --database {database} --read ''"
     );
-    reader.connection.query::<u64>(&command).await.map(drop).map_err(|error| exit::with_note(&error, &note))
+    exit::with_note(&error.into(), &note)
+}
+
+async fn copy_stale(client: &Client, prefix: Bytes, destination: &mut Destination<'_>) -> Result<()> {
+    let progress = Progress::count(None);
+    let mut scan =
+        client.scan(ScanRange::Prefix(prefix), ScanOptions { stale: true, ..ScanOptions::default() });
+    let mut omits_redis_keys = false;
+    while let Some(page) = scan.next_page_with_expiry().await? {
+        for ScannedKey { key, found, expires_at_ms, .. } in &page {
+            if found.value_type.is_collection() {
+                omits_redis_keys = true;
+            } else {
+                destination.add_string(key, &found.value, *expires_at_ms);
+            }
+        }
+        destination.flush()?;
+        progress.set_label(table::format_bytes(destination.totals.bytes));
+        progress.advance(page.len() as u64);
+    }
+    omits_redis_keys |= !scan.other_databases().is_empty();
+    let trailer = match (data::format_missing_shards(&scan), omits_redis_keys) {
+        (None, false) => TRAILER.to_owned(),
+        (Some(shards), false) => format!("{TRAILER_INCOMPLETE}{shards}"),
+        (shards, true) => format!(
+            "{TRAILER_INCOMPLETE}{}; omitted: Redis collections and databases 1 to 15",
+            shards.as_deref().unwrap_or("none")
+        ),
+    };
+    destination.totals.omits_redis_keys = omits_redis_keys;
+    destination.totals.stale_scan = Some(scan);
+    destination.write_line(&trailer)
 }
 
 impl Destination<'_> {
-    fn append(&mut self, text: &[u8]) -> Result<()> {
-        self.out.write_all(text).with_context(|| self.write_error())
+    fn add_row(&mut self, database: u8, row: &Row) {
+        if row.commands.is_empty() && !row.continues {
+            return self.add_string(
+                &row.key,
+                &row.value,
+                (row.expires_at_ms != 0).then_some(row.expires_at_ms),
+            );
+        }
+        self.totals.keys += u64::from(!row.continues);
+        for command in &row.commands {
+            lines::format_command(&mut self.text, &row.key, database, &command.name, &command.args);
+            self.totals.bytes += command.args.iter().map(Bytes::len).sum::<usize>() as u64;
+        }
     }
 
-    /// Flushes the output, which holds `count` further keys.
-    fn finish_keys(&mut self, count: usize) -> Result<()> {
-        self.totals.keys += count as u64;
-        self.progress.set_label(table::format_bytes(self.totals.bytes));
-        self.progress.advance(count as u64);
-        self.out.flush().with_context(|| self.write_error())
+    fn add_string(&mut self, key: &[u8], value: &[u8], expires_at_ms: Option<u64>) {
+        lines::format_line(&mut self.text, key, value, expires_at_ms);
+        self.totals.keys += 1;
+        self.totals.bytes += (key.len() + value.len()) as u64;
     }
 
-    fn write_error(&self) -> String {
-        format!("the export failed: cannot write to {}", self.name)
+    fn write_line(&mut self, line: &str) -> Result<()> {
+        self.text.extend(line.bytes().chain([b'\n']));
+        self.flush()
     }
-}
 
-impl Sink for Destination<'_> {
-    async fn write(&mut self, key: &Bytes, command: RedisCommand) -> Result<()> {
-        self.totals.bytes += command.bytes() as u64;
-        self.append(&command.line(key))
+    fn flush(&mut self) -> Result<()> {
+        let written = self.out.write_all(&self.text).and_then(|()| self.out.flush());
+        self.text.clear();
+        written.with_context(|| format!("the export failed: cannot write to {}", self.name))
     }
 }
 
@@ -270,13 +287,12 @@ async fn expected_keys(global: &GlobalArgs) -> Option<u64> {
 
 fn summary(
     global: &GlobalArgs,
-    Totals { keys, bytes, .. }: &Totals,
-    scan: &Scan,
+    Totals { keys, bytes, stale_scan, .. }: &Totals,
     elapsed: Duration,
 ) -> String {
     if global.json {
         let seconds = elapsed.as_secs_f64();
-        let missing = data::missing_shards(scan);
+        let missing = stale_scan.as_ref().map(data::missing_shards).unwrap_or_default();
         return json!({ "exported": keys, "bytes": bytes, "seconds": seconds, "missing_shards": missing })
             .to_string();
     }

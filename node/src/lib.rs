@@ -4,7 +4,7 @@
 //!
 //! | crate | directory | purpose |
 //! |---|---|---|
-//! | `flotilla-node` | `node` | startup and shutdown ([`Node`]), the listeners, metrics and [`logging`] |
+//! | `flotilla-node` | `node` | startup and shutdown ([`Node`]), listeners, exports, metrics, [`logging`] |
 //! | [`flotilla_node_control`] | `node/control-plane` | the controller's service, the scheduler, recovery |
 //! | [`flotilla_node_backup`] | `node/backup` | backups, restores and cutovers |
 //! | `flotilla_backup_rows` | `node/backup/rows` | their work for each row |
@@ -18,6 +18,7 @@
 //! randomness, tasks and the network come from the [`Environment`](flotilla_env::Environment). Every queue
 //! and every wait is bounded.
 
+mod export;
 pub mod logging;
 mod metrics;
 mod node;

@@ -10,6 +10,7 @@
 //! | [`ctrl_v1`] | configs, the registry and administration | clients, nodes |
 //! | [`migration_v1`] | cloud migrations (backups) | clients, nodes |
 //! | [`restore_v1`] | restoring a dump | clients, nodes |
+//! | [`export_v1`] | reading all groups at one instant | `flotilla export`, nodes |
 //! | [`bootstrap_v1`] | creating a cluster and identifying nodes | `flotilla init`, nodes |
 //! | [`recovery_v1`] | recovering from a lost quorum | operators, nodes |
 //! | [`monitor_v1`] | a node's recent events, diagnostics and log filter | operators, nodes |
@@ -63,6 +64,12 @@ pub mod kv_v1 {
 pub mod bootstrap_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.bootstrap.v1");
+}
+
+/// `ExportService`: reads the keys of all groups at one instant.
+pub mod export_v1 {
+    #![allow(missing_docs, clippy::all, clippy::pedantic)]
+    tonic::include_proto!("flotilla.export.v1");
 }
 
 /// `FreezeService`: makes groups read-only for a cloud migration.

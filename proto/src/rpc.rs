@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::codec::ReservingCodec;
 use crate::ctrl_v1::{self, LeaderHint};
 use crate::schema::RpcMessage;
-use crate::{kv_v1, migration_v1, restore_v1, unary};
+use crate::{export_v1, kv_v1, migration_v1, restore_v1, unary};
 
 /// The request of a method that has one response.
 pub trait Unary: Message + Clone + 'static {
@@ -105,8 +105,8 @@ impl Redirect for restore_v1::RestoreProgress {
 
 // These requests are for a shard group, which redirects with a refusal.
 macro_rules! no_redirect {
-    ($($message:ident),*) => {$(
-        impl Redirect for kv_v1::$message {
+    ($package:ident: $($message:ident),*) => {$(
+        impl Redirect for $package::$message {
             fn redirect(&self) -> Option<LeaderHint> {
                 None
             }
@@ -114,4 +114,5 @@ macro_rules! no_redirect {
     )*};
 }
 
-no_redirect!(PollKeyResponse, ReserveResponse, ResetClockResponse);
+no_redirect!(kv_v1: PollKeyResponse, ReserveResponse, ResetClockResponse);
+no_redirect!(export_v1: BeginResponse);

@@ -132,6 +132,8 @@ mutants! {
     ForgetBeforeFinish = "forget-before-finish",
     /// A read-only transaction returns the values of its first round without validating them.
     ReadTxnSkipsValidation = "read-txn-skips-validation",
+    /// A scan of one page, or a count, returns its first reading of each group without validating it.
+    ScanSkipsValidation = "scan-skips-validation",
     /// A move does not copy the events of the shard's change feed.
     EventsNotMoved = "events-not-moved",
     /// The writes of a transaction's participants are missing from the change feed.
@@ -148,6 +150,8 @@ mutants! {
     CutIgnoresCounters = "cut-ignores-counters",
     /// A cut is accepted although a shard has an intent.
     CutIgnoresIntents = "cut-ignores-intents",
+    /// An export reads each group at a moment of its own, as a scan does.
+    LooseExport = "loose-export",
     /// The increments of a continuous backup lack the session rows.
     SessionsNotArchived = "sessions-not-archived",
     /// A chain continues although a shard has dropped its backlog.

@@ -23,6 +23,7 @@ use flotilla_node_data::kv::command_handler::CommandHandler;
 use flotilla_node_data::kv::service::KvHandler;
 use flotilla_node_data::kv::txn::TxnHandler;
 use flotilla_node_data::{NodeContext, checked_service};
+use flotilla_proto::export_v1::export_service_server::ExportServiceServer;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
 use flotilla_proto::kv_v1::txn_service_server::TxnServiceServer;
 use flotilla_proto::monitor_v1::monitor_service_server::MonitorServiceServer;
@@ -34,8 +35,10 @@ use flotilla_types::limits::{LARGE_COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tonic::service::Routes;
 
 use self::dashboard::{DashboardHost, TrafficHistory};
+use self::health::Health;
 use self::http::HttpServer;
 use self::monitor::MonitorHandler;
+use crate::export::ExportHandler;
 use crate::metrics::{Metrics, Sources};
 
 /// What the node's listeners serve.
@@ -43,6 +46,7 @@ pub struct Servers {
     context: Arc<NodeContext>,
     pub gateway: Gateway,
     pub redis: RedisServer,
+    health: Arc<Health>,
     metrics: Metrics,
     traffic: TrafficHistory,
 }
@@ -59,14 +63,15 @@ impl Servers {
         let gateway = gateway::create(&context);
         let fsyncs = !options.settings.unsafe_no_fsync;
         let info = NodeInfo { node: identity.node, version: identity.version, fsyncs };
-        let redis = RedisServer::new(&gateway, context.access.clone(), info);
+        let health = Health::start(&context, &gateway);
+        let redis = RedisServer::new(&gateway, context.access.clone(), info, health.serving_check());
         let metrics = Metrics::new(Sources {
             context: context.clone(),
             gateway: gateway.metrics().clone(),
             redis: options.redis.map(|_| redis.metrics()),
             migrations: backups.metrics.clone(),
         });
-        Self { context, gateway, redis, metrics, traffic: TrafficHistory::default() }
+        Self { context, gateway, redis, health, metrics, traffic: TrafficHistory::default() }
     }
 
     /// Returns a new handler for clients' commands.
@@ -79,15 +84,17 @@ impl Servers {
         let context = &self.context;
         let kv = ShardKvServiceServer::new(KvHandler::new(self.commands()));
         let txn = TxnServiceServer::new(TxnHandler(self.commands()));
+        let export = ExportServiceServer::new(ExportHandler::new(context));
         let monitor = MonitorServiceServer::new(MonitorHandler {
             context: context.clone(),
             traffic: self.traffic.clone(),
             metrics: self.metrics.clone(),
         });
-        let mut routes = health::services(context);
+        let mut routes = self.health.services();
         routes
             .add_service(checked_service!(context, kv, MESSAGE_BYTES_MAX))
             .add_service(checked_service!(context, txn, LARGE_COMMAND_BYTES_MAX))
+            .add_service(checked_service!(context, export, MESSAGE_BYTES_MAX))
             .add_service(context.check_identity(Callers::NotForeign, monitor))
             .add_service(context.check_identity(Callers::Own, context.raft.service()));
         backups.add_services(&mut routes);
@@ -152,7 +159,11 @@ impl Servers {
             .http_routes()
             .merge(dashboard)
             .merge(flotilla_gateway::http::routes(self.gateway.clone()));
-        let server = HttpServer { context: context.clone(), metrics: self.metrics.clone() };
+        let server = HttpServer {
+            context: context.clone(),
+            health: self.health.clone(),
+            metrics: self.metrics.clone(),
+        };
         let task = http::bind(address, server, api).await?;
         context.spawn_essential("the HTTP server", Box::pin(task));
         Ok(())

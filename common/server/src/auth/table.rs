@@ -79,6 +79,7 @@ pub const RPCS: &[(&str, Methods)] = &[
             (Node, &["Propose", "GetWorkerStatus", "CheckDirectory", "WriteIncrement"]),
         ],
     ),
+    ("flotilla.export.v1.ExportService", &[(User, &["Begin", "Read", "Renew"]), (Node, &["Step"])]),
     ("flotilla.freeze.v1.FreezeService", &[(Admin, &["Thaw"]), (Node, &["Step", "Cut"])]),
     ("flotilla.redis.v1.RedisService", &[(Node, &["Deliver", "Count", "Clients", "Forward"])]),
     ("flotilla.restore.v1.RestoreService", &[(Admin, &["Run"]), (Node, &["Step", "ReadFile"])]),
