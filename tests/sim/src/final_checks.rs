@@ -86,6 +86,7 @@ pub fn check(
     let limits = CheckLimits { shards, ..CheckLimits::default() };
     let mut dumps = read_dumps(world);
     dumps.extend(world.chains.lock().finish(world));
+    dumps.append(&mut world.exports.lock());
     let mut history = history.to_vec();
     let txn_verdicts = match fenced_ns {
         None => txn::check(lines, &dumps),

@@ -14,6 +14,7 @@
 //!   1. bootstrap    start the nodes and join the first groups                  (run)
 //!   2. safety       run clients, admins and, each in half of the seeds,        (run)
 //!                   transactions, watchers and cloud migrations,               (migration_workload)
+//!                   in some seeds exports,                                     (export_workload)
 //!                   with Redis clients also job queues,                        (queues)
 //!                   while the nemesis injects faults                           (nemesis, partition)
 //!   3. healing      remove all faults; clients must make progress again
@@ -65,6 +66,7 @@ pub mod continuous;
 pub mod counters;
 pub mod disk;
 pub mod equal_deadlines;
+pub mod export_workload;
 pub mod failover;
 pub mod fault_matrix;
 pub mod final_checks;

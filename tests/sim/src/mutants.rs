@@ -148,7 +148,10 @@ const fn sim_flags(bug: Mutant) -> &'static str {
         Mutant::FreezeIgnoresIntents => {
             txn_flags!("--migrates true --failpoints slow_txn_step,abandoned_txn")
         }
-        Mutant::ReadsIgnoreLocks | Mutant::NoSharedLocks | Mutant::ReadTxnSkipsValidation => {
+        Mutant::ReadsIgnoreLocks
+        | Mutant::NoSharedLocks
+        | Mutant::ReadTxnSkipsValidation
+        | Mutant::ScanSkipsValidation => {
             txn_flags!("--migrates false --with network --failpoints slow_txn_step")
         }
         Mutant::EventsNotMoved => txn_flags!("--migrates false --admins 2 --watchers 4"),
@@ -172,6 +175,7 @@ const fn sim_flags(bug: Mutant) -> &'static str {
         Mutant::CutIgnoresIntents => {
             txn_flags!("--continuous restore --classes network --with network --failpoints slow_txn_step")
         }
+        Mutant::LooseExport => txn_flags!("--migrates false --exports true --classes network --with network"),
         Mutant::ChainIgnoresGap | Mutant::PointBelowBase | Mutant::LastBaseDeleted => {
             chain_flags!("restore --classes store --with store")
         }

@@ -130,6 +130,8 @@ pub struct SimPlan {
     pub disk_loss_host: u64,
     /// Whether cloud migrations run alongside the workload.
     pub migrates: bool,
+    /// Whether exports run alongside the workload.
+    pub exports: bool,
     /// Whether a backup schedule runs alongside the manual migrations.
     pub schedules: bool,
     /// How a second cluster uses the continuous backup, if the run has one. It then has no other backups.
@@ -211,6 +213,9 @@ pub struct Overrides {
     /// Whether to run cloud migrations alongside the workload.
     #[arg(long)]
     pub migrates: Option<bool>,
+    /// Whether to take exports alongside the workload. By default, only seeds that may migrate do.
+    #[arg(long)]
+    pub exports: Option<bool>,
     /// Whether to run a backup schedule too. Has no effect without migrations.
     #[arg(long)]
     pub schedules: Option<bool>,
@@ -337,6 +342,7 @@ impl Overrides {
         }
         let choices = [
             ("migrates", self.migrates),
+            ("exports", self.exports),
             ("schedules", self.schedules),
             ("partial-failure", self.partial_failure),
             ("restores", self.restores),
@@ -379,7 +385,8 @@ impl SimPlan {
     /// Draws the plan for `seed` and applies `overrides`.
     pub fn from_seed(seed: u64, overrides: &Overrides) -> Self {
         // Overrides aim at something else, and every regression seed has some.
-        let is_plain = Overrides { balances: None, ..overrides.clone() } == Overrides::default();
+        let is_plain =
+            Overrides { balances: None, exports: None, ..overrides.clone() } == Overrides::default();
         let drawn = Scenario::draw(seed).filter(|_| is_plain);
         let mut plan = match overrides.continuous.or(drawn) {
             None => Self::draw(seed, overrides),
@@ -414,6 +421,14 @@ impl SimPlan {
             crate::balancing::adapt(&mut plan);
             plan.fault_duration = overrides.faults_ms.map_or(plan.fault_duration, Duration::from_millis);
         }
+        let suits_exports = overrides.migrates != Some(false)
+            && overrides.scale.is_none()
+            && overrides.case.is_none()
+            && plan.continuous.is_none()
+            && !plan.operator_errors
+            && !crate::unhealed::is_enabled(&plan);
+        plan.exports =
+            overrides.exports.unwrap_or(suits_exports && Rng::new(seed).fork("exports", 0).permille(400));
         overrides.scale.into_iter().fold(plan, crate::scale::plan)
     }
 
@@ -483,6 +498,7 @@ impl SimPlan {
             sync_ms: random_sync_latency_ms(&rng),
             fake_fsync: overrides.fake_fsync,
             migrates,
+            exports: false,
             object_store_faults,
             schedules: migrates && overrides.schedules.unwrap_or(rng.fork("scheduling", 0).permille(300)),
             small_parts: rng.fork("small parts", 0).permille(500),
@@ -541,6 +557,8 @@ impl SimPlan {
             uses_gateway: self.workload.uses_gateway,
             // Idempotency keys expire by the shard's time, which a clock jump moves hours ahead.
             uses_idempotency_keys: !self.clock_jumps,
+            marks_transactions: !self.upgrade
+                && self.settings.cluster_versions.max >= flotilla_types::cluster_version::THIRD,
             ..workload::TxnOptions::new(rng.next_u64())
         }
     }
@@ -557,6 +575,7 @@ impl SimPlan {
             entry("disk sizes", format!("{:?}", random_sizes(self))),
             entry("link faults", format!("{:?}", self.link_faults)),
             entry("cloud migrations", format!("{}, {:?}", self.migrates, self.object_store_faults)),
+            entry("exports", self.exports.to_string()),
             entry("backup schedule", self.schedules.to_string()),
             entry("continuous backup", format!("{:?}", self.continuous)),
             entry("bucket forbids deletion", self.forbids_deletion.to_string()),
@@ -651,6 +670,13 @@ fn random_kv_limits(rng: &Rng) -> KvLimits {
         1 => KvLimits { session_rows_max: rng.range(4, 16), ..KvLimits::default() },
         // A shard has capacity for only a few idempotency keys.
         2 => KvLimits { idempotency_bytes_max: 300, ..KvLimits::default() },
+        // A shard discards the replies of transactions, often before their repeats arrive.
+        3 => KvLimits {
+            idempotency_bytes_max: 4000,
+            discardable_reply_bytes_min: 40,
+            discardable_reply_age_ms: rng.range(1, 200),
+            ..KvLimits::default()
+        },
         _ => KvLimits::default(),
     }
 }

@@ -29,7 +29,8 @@ use crate::trace::Trace;
 use crate::user_workload::{self, UserWorkload};
 use crate::world::World;
 use crate::{
-    fault_matrix, final_checks, idle_checks, liveness, nemesis, observe, restore_workload, run_status,
+    export_workload, fault_matrix, final_checks, idle_checks, liveness, nemesis, observe, restore_workload,
+    run_status,
 };
 
 /// The result of one run.
@@ -197,6 +198,7 @@ async fn run_phases(
     if case.is_none() {
         crate::pins::check_until(world, &client, stop.clone());
     }
+    export_workload::run_until(world, &client, stop.clone());
     let migrations = MigrationWorkload::new(world.clone());
     let schedule = match plan.migrates && plan.schedules {
         true => Some(ScheduleWorkload::start(world.clone(), &migrations).await),
@@ -245,6 +247,7 @@ async fn run_phases(
         txns.wait_for_acks(RECOVERED_TXN_ACKS, RECOVERY_TIMEOUT)
     );
     acks.map_err(|stalled| RunError::new("liveness", stalled))?;
+    Box::pin(export_workload::take_final(world, &client)).await?;
     let stats =
         timeout(RECOVERY_TIMEOUT, async { tokio::join!(workload.stop(), txns.stop_writers()).0 }).await;
     let stats = stats.map_err(|_| RunError::new("liveness", "a client call hung after healing"))?;
@@ -268,8 +271,7 @@ async fn run_phases(
     Box::pin(crate::balancing::wait_until_stopped(world, &client)).await?;
     wait_for_convergence(world, &client).await?;
     Box::pin(crate::failover::run(world, &client)).await?;
-    idle_checks::wait_for_polls_to_end(world).await;
-    Box::pin(idle_checks::check_leaks(world)).await;
+    Box::pin(check_leaks(world)).await;
     if plan.partial_failure {
         Box::pin(crate::partial_failure::run(world, &client)).await?;
     }
@@ -277,6 +279,13 @@ async fn run_phases(
         Box::pin(run_last_phase(world, context, &client, &users)).await?;
     }
     Ok(healed_ns)
+}
+
+/// Checks for leaks, once what the clients have left behind has timed out.
+async fn check_leaks(world: &Arc<World>) {
+    idle_checks::wait_for_polls_to_end(world).await;
+    export_workload::wait_for_leases(world).await;
+    Box::pin(idle_checks::check_leaks(world)).await;
 }
 
 /// Completes the planned changes of the cluster, and waits until it is stable.

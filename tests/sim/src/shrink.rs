@@ -99,6 +99,9 @@ fn smaller_candidates(seed: u64, current: &Overrides) -> Vec<Overrides> {
     if plan.migrates {
         candidates.push(Overrides { migrates: Some(false), ..current.clone() });
     }
+    if plan.exports {
+        candidates.push(Overrides { exports: Some(false), ..current.clone() });
+    }
     if plan.schedules {
         candidates.push(Overrides { schedules: Some(false), ..current.clone() });
     }

@@ -71,6 +71,8 @@ pub struct World {
     pub object_store: Arc<SimObjectStore>,
     /// The migrations that the controller accepted.
     pub migrations: Mutex<Vec<StartedMigration>>,
+    /// The contents of the exports that succeeded.
+    pub(crate) exports: Mutex<Vec<flotilla_checker::invariants::dump_consistency::DumpContents>>,
     /// The points and bases of the continuous backup.
     pub(crate) chains: Mutex<ChainLog>,
     /// The hash over all events.
@@ -167,6 +169,7 @@ impl World {
         Self {
             object_store: SimObjectStore::new(rng.fork("store", 0), trace.clone()),
             migrations: Mutex::default(),
+            exports: Mutex::default(),
             chains: Mutex::default(),
             rng,
             net,

@@ -1,7 +1,8 @@
-//! Scripted runs of the nodes' part in a backup: freezes, dumps, cuts and restores.
+//! Scripted runs of the nodes' part in a backup: freezes, dumps, cuts and restores. Exports take cuts too.
 
 mod cuts;
 mod dumps;
+mod exports;
 mod requests;
 mod restores;
 
