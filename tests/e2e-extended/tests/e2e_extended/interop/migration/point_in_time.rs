@@ -10,6 +10,12 @@ use flotilla_e2e::rows::{assert_scan, make_rows, put_all, scan_all};
 use super::how_to::HowTo;
 
 const PAGE: &str = include_str!("../../../../../../wiki/Undo-a-mistake.md");
+/// A hash with an expiry time.
+const CARTS: &str = "# flotilla export, format 1\n\
+    orders/cart\tdb=0\tDEL\n\
+    orders/cart\tdb=0\tHSET\tpears\t2\tapples\t1\n\
+    orders/cart\tdb=0\tPEXPIREAT\t4102444800000\n\
+    # end of flotilla export\n";
 
 /// Waits until a point that is later than this call can be restored.
 async fn wait_for_point(page: &HowTo, cluster: &Cluster) {
@@ -23,9 +29,12 @@ async fn keys_deleted_by_mistake_are_restored_with_the_writes_of_a_bucket_outage
     let mut store = TestStore::seaweed();
     let mut page = HowTo::new(PAGE, &store, TIMEOUT);
     let (cluster, client) =
-        page.cluster().nodes(2).controllers(1).start_with_groups(&[(1, &[1]), (2, &[2])]).await;
+        page.cluster().nodes(2).controllers(1).redis().start_with_groups(&[(1, &[1]), (2, &[2])]).await;
     put_all(&client, &make_rows("orders/", 100, 100)).await;
     put_all(&client, &make_rows("customers/", 100, 100)).await;
+    let carts = page.dir().join("carts.tsv").display().to_string();
+    std::fs::write(&carts, CARTS).expect("the file is written");
+    cluster.flotilla(&["import", &carts]).await.expect(0, &[]);
     page.run(&cluster, "schedule").await.expect(0, &[]);
     page.run_until(&cluster, "status", "the last restorable point is").await;
 
@@ -43,6 +52,7 @@ async fn keys_deleted_by_mistake_are_restored_with_the_writes_of_a_bucket_outage
     page.set("TIME", now_ms().to_string());
     let deletes = orders.keys().map(|key| client.delete(key.clone()));
     futures::future::try_join_all(deletes).await.expect("the orders are deleted");
+    client.delete("orders/cart").await.expect("the hash is deleted");
     let later = make_rows("later/", 10, 10);
     put_all(&client, &later).await;
     wait_for_point(&page, &cluster).await;
@@ -54,11 +64,12 @@ async fn keys_deleted_by_mistake_are_restored_with_the_writes_of_a_bucket_outage
     page.run(&restored, "--at").await.expect(0, &["restored the state of"]);
     assert_scan(&restored.client().await, "", &before).await;
     page.run(&restored, "export").await.expect(0, &[]);
-    page.run(&restored, "grep").await.expect(0, &[]);
     page.run(&cluster, "import").await.expect(0, &[]);
     assert_scan(&client, "", &before.into_iter().chain(later).collect()).await;
     let order = client.read("orders/000007").await.expect("the read succeeds");
     assert!(order.ttl.is_some_and(|left| left < ttl), "{order:?}");
+    let exported = cluster.flotilla(&["export", "--prefix", "orders/cart", "-"]).await.expect(0, &[]);
+    assert_eq!(exported.stdout, CARTS);
     page.finish();
     restored.finish().await;
     cluster.finish().await;
