@@ -197,8 +197,10 @@ async fn cut_over(global: &GlobalArgs, source: &Admin, standby: &Standby, option
 /// Prints the result of a cutover that is done. Nothing that it finds fails the command, because a script
 /// must not conclude that the source still serves.
 async fn report(global: &GlobalArgs, source: &Admin, standby: &Standby, outcome: Outcome) -> Result<()> {
-    let Outcome { record, refusals } = outcome;
-    refusals.iter().for_each(|refusal| output::stderr_line(format_args!("warning: {refusal}")));
+    let Outcome { record, refusals, access_differences } = outcome;
+    for warning in access_differences.iter().chain(&refusals) {
+        output::stderr_line(format_args!("warning: {warning}"));
+    }
     let unavailable_ms = record.unavailable_ms();
     if !global.json {
         if let Some(unavailable) = unavailable_ms.map(format::millis) {
@@ -226,6 +228,7 @@ async fn report(global: &GlobalArgs, source: &Admin, standby: &Standby, outcome:
         "state": record.state().name(),
         "standby": record.standby,
         "unavailable_ms": unavailable_ms,
+        "access_differences": access_differences,
         "different_settings": settings.map(|all| all.iter().map(difference).collect::<Vec<_>>()),
         "backed_up": backups.as_ref().map(|it| FirstBackup::of(it) == FirstBackup::Restorable),
         "backups": backups.as_ref().map(crate::status::backups::json),

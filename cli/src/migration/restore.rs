@@ -52,7 +52,7 @@ pub struct RestoreArgs {
     /// Open this standby at the backup's newest point, because its source is lost. Keep the source down
     #[arg(long, group = "mode", conflicts_with_all = ["url", "credentials"])]
     promote: bool,
-    /// With --promote, open the standby at the point that it holds, without reading the backup, even if the
+    /// With --promote, open the standby at the last point that it can read, even if the backup is lost or the
     /// source may still be running. --abandon needs it for a standby
     #[arg(long, conflicts_with = "url")]
     force: bool,

@@ -93,6 +93,10 @@ pub struct ScheduleArgs {
     /// Remove the schedule; its backups stay, and one that is running finishes
     #[arg(long)]
     remove: bool,
+    /// Declare that this cluster stays in use although a standby was promoted, as after a drill. Until then,
+    /// `flotilla status` fails
+    #[arg(long, conflicts_with = "remove")]
+    dismiss_promotion: bool,
     #[command(flatten)]
     job: JobArgs,
 }
@@ -158,6 +162,9 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: ScheduleAr
             true => output::line("removed the backup schedule; its backups stay and are no longer deleted"),
             false => output::line("this cluster has no backup schedule, and `flotilla status` accepts that"),
         };
+    }
+    if args.dismiss_promotion {
+        dismiss_promotion(client).await?;
     }
     let wait = args.wait;
     if is_change {
@@ -249,6 +256,17 @@ async fn check_target(client: &MigrationClient, schedule: &BackupSchedule) -> Re
     }
 }
 
+async fn dismiss_promotion(client: &MigrationClient) -> Result<()> {
+    let backups = client.read(GetBackupsRequest { stale: false }).await?.backups.unwrap_or_default();
+    // A node of release 0.2.0 records no promotion, and would take this request for a removal.
+    if backups.open_promotion().is_some() {
+        set(client, SetScheduleRequest { dismiss_promotion: true, ..SetScheduleRequest::default() }).await?;
+    } else {
+        output::stderr_line("this cluster reports no promotion; it can take 30 seconds to find one");
+    }
+    Ok(())
+}
+
 /// Sets or removes the schedule. Returns whether there was one before.
 async fn set(client: &MigrationClient, request: SetScheduleRequest) -> Result<bool> {
     let request = SetScheduleRequest { request_id: client.request_id(), ..request };
@@ -274,4 +292,22 @@ async fn show(global: &GlobalArgs, client: &MigrationClient) -> Result<()> {
         text += &format!("\n{}", table::render(&rows));
     }
     output::raw(&[text.as_bytes()])
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Args;
+
+    use super::*;
+
+    /// An option that [`SETTINGS`] lacks would be ignored for an existing schedule.
+    #[test]
+    fn every_option_is_a_setting_or_an_action() {
+        let command = ScheduleArgs::augment_args(clap::Command::new("schedule"));
+        let ids = command.get_arguments().map(|argument| argument.get_id().as_str());
+        let others = BTreeSet::from_iter(ids.filter(|id| SETTINGS.iter().all(|(setting, _)| setting != id)));
+        let expected = "dismiss_promotion keep_files keep_objects remove skip_preflight take_over url wait";
+        assert_eq!(others, expected.split(' ').collect());
+        BackupSchedule::default().without(&SETTINGS.map(|(_, name)| name.to_owned())).unwrap();
+    }
 }

@@ -24,7 +24,8 @@ pub fn parse_url(text: &str) -> Result<String, String> {
     if text.is_empty() || text.split('/').next().is_some_and(|first| first.contains(':')) {
         return Ok(text.to_owned());
     }
-    let path = std::path::absolute(text).map_err(|error| error.to_string())?;
+    let path = flotilla_resources::user_file::expand_home(text.as_ref()).and_then(std::path::absolute);
+    let path = path.map_err(|error| error.to_string())?;
     TargetAddress::directory(path).map(|address| address.to_string()).map_err(|error| error.to_string())
 }
 

@@ -8,7 +8,7 @@
 //! without it, and otherwise fails. It never falls back to an earlier point.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
 use flotilla_dump::{
@@ -332,14 +332,33 @@ impl Target {
     /// `number` of `chain`.
     ///
     /// # Errors
-    /// Returns a [request error](ObjstoreError#request-errors).
+    /// Returns [`ObjstoreError::NotFound`] if the target has no chain, or a [request
+    /// error](ObjstoreError#request-errors).
     pub async fn put_promotion(&self, restore: u64, chain: u64, number: u64) -> Result<(), ObjstoreError> {
         // A write could create a bucket or directory that is lost again.
-        if !self.list_chains().await?.is_empty() {
-            self.put(&promotion_key(restore), Bytes::new(), WriteMode::Overwrite).await?;
-            self.put(&promoted_point_key(chain, number), Bytes::new(), WriteMode::Overwrite).await?;
+        if self.list_chains().await?.is_empty() {
+            return Err(ObjstoreError::NotFound { key: Point::key(chain, 0) });
         }
-        Ok(())
+        self.put(&promotion_key(restore), Bytes::new(), WriteMode::Overwrite).await?;
+        self.put(&promoted_point_key(chain, number), Bytes::new(), WriteMode::Overwrite).await
+    }
+
+    /// Returns the chain and the number of the last point of `chains` at which a standby was promoted. It
+    /// needs no encryption key.
+    ///
+    /// # Errors
+    /// Returns a [request error](ObjstoreError#request-errors).
+    pub async fn last_promotion(
+        &self,
+        chains: RangeInclusive<u64>,
+    ) -> Result<Option<(u64, u64)>, ObjstoreError> {
+        let prefix = format!("{CONTINUOUS_PREFIX}promoted/");
+        let parse = |object: &ListedObject| -> Option<(u64, u64)> {
+            let (chain, number) = object.key.strip_prefix(&prefix)?.split_once('-')?;
+            Some((chain.parse().ok()?, number.parse().ok()?))
+        };
+        let objects = self.list_objects(&prefix).await?;
+        Ok(objects.iter().filter_map(parse).filter(|(chain, _)| chains.contains(chain)).max())
     }
 
     /// Returns whether [`Self::put_promotion`] has recorded that some standby was promoted at `point`.

@@ -7,7 +7,7 @@
 //!
 //! Claims are only ever created, so none of this needs a bucket that allows deleting or overwriting.
 
-use flotilla_dump::{Claim, MANIFEST_NAME, Point};
+use flotilla_dump::{Claim, MANIFEST_NAME, Point, is_scheduled_name};
 
 use crate::address::TargetAddress;
 use crate::chain::parse_key;
@@ -251,7 +251,7 @@ impl Target {
     pub async fn newest_scheduled_backup(&self) -> Result<Option<String>, ObjstoreError> {
         let objects = self.list_objects(NAME_PREFIX).await?;
         let names = objects.iter().filter_map(|it| it.key.strip_suffix(MANIFEST_NAME)?.strip_suffix('/'));
-        Ok(names.filter(|name| Writer::is_scheduled_name(name)).max().map(str::to_owned))
+        Ok(names.filter(|name| is_scheduled_name(name)).max().map(str::to_owned))
     }
 
     async fn has_periodic_backup(&self, writer: &Writer) -> Result<bool, ObjstoreError> {
@@ -282,8 +282,7 @@ impl Target {
     /// Returns whether there is a point, or any file of a scheduled backup.
     async fn has_backups(&self) -> Result<bool, ObjstoreError> {
         let objects = self.list_some_objects(NAME_PREFIX, LIST_BATCH).await?;
-        Ok(objects.iter().any(|object| Writer::is_scheduled_name(&object.key))
-            || self.has_later_chain(0).await?)
+        Ok(objects.iter().any(|object| is_scheduled_name(&object.key)) || self.has_later_chain(0).await?)
     }
 
     /// Returns point 0 of the newest chain or, if that is damaged, another of its points.
@@ -312,13 +311,6 @@ impl Writer {
     /// The reason for refusing a cluster whose state is older than the prefix.
     pub const OLD_COPY: &str = "it has backups of this cluster that are newer than the cluster's own state, so \
                                 this is a copy of its disks, its controller has lost data, or the URL has changed";
-
-    /// Returns whether `name` begins like that of a scheduled backup, `20261230T050127Z-m7-a1-54058a51`.
-    pub fn is_scheduled_name(name: &str) -> bool {
-        name.split_once("Z-m").is_some_and(|(time, _)| {
-            time.len() == 15 && time.bytes().all(|byte| byte.is_ascii_digit() || byte == b'T')
-        })
-    }
 }
 
 /// Treats an object as missing if it is damaged, or if its key has been retired.

@@ -301,7 +301,8 @@ pub fn install_crypto_provider() {
 pub fn transport_failure(error: reqwest::Error) -> RequestFailure {
     let address = format!("{}:0", error.url().and_then(Url::host_str).unwrap_or_default());
     let cause = Cause::from_transport(&error).filter(|_| error.is_connect());
-    let message = format_chain(&error.without_url());
+    let certificate = flotilla_env::tls::explain_foreign_certificate(&error);
+    let message = certificate.unwrap_or_else(|| format_chain(&error.without_url()));
     match cause {
         Some(cause) => RequestFailure::misconfigured(message, cause),
         None => RequestFailure::no_response(flotilla_env::dns::explain_timeout(&address, message)),

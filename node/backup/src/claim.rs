@@ -8,8 +8,9 @@
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{Kind, ScheduleRefused};
+use flotilla_cloud_migration::schedule::is_scheduled_name;
 use flotilla_cloud_migration::{
-    BackupSchedule, Backups, ClaimRecord, Command, JobFailure, JobState, JobTarget,
+    BackupSchedule, Backups, ClaimRecord, Command, JobFailure, JobState, JobTarget, PromotionRecord,
 };
 use flotilla_dump::Claim;
 use flotilla_objstore::{ObjstoreError, Ownership, Target, Writer};
@@ -170,8 +171,8 @@ pub fn lossy_recovery(registry: &Registry) -> u64 {
     registry.recoveries.iter().rfind(|it| it.groups.iter().any(may_lose)).map_or(0, |it| it.id)
 }
 
-/// Checks the claim on the controller's leader until the node stops, so that a cluster whose prefix has
-/// another writer is unhealthy long before its next backup is due.
+/// Checks the prefix on the controller's leader until the node stops. A cluster is thus unhealthy within
+/// seconds if the prefix has another writer, or if a standby was promoted from it.
 pub async fn watch(context: &BackupContext) {
     let mut check_at = Instant::now();
     loop {
@@ -181,11 +182,11 @@ pub async fn watch(context: &BackupContext) {
             check_at = Instant::now();
             continue;
         };
-        // A failing schedule checks with each retry, and the standby of a cutover takes the prefix over.
-        let is_needed = backups.last_failure.is_none() && !backups.cutover_state().needs_fence();
+        // The standby of a cutover takes the prefix over.
+        let is_needed = !backups.cutover_state().needs_fence();
         if let Some(schedule) = backups.schedule.as_ref().filter(|_| is_needed && check_at <= Instant::now())
         {
-            if let Err(error) = Box::pin(report_foreign(context, &backups, schedule)).await {
+            if let Err(error) = Box::pin(check_prefix(context, &backups, schedule)).await {
                 debug!(%error, "cannot check the claim on the backup's location; will retry");
             }
             check_at = Instant::now() + CHECK_INTERVAL;
@@ -193,21 +194,75 @@ pub async fn watch(context: &BackupContext) {
     }
 }
 
-async fn report_foreign(
+async fn check_prefix(
     context: &BackupContext,
     backups: &Backups,
     schedule: &BackupSchedule,
 ) -> Result<(), ClaimError> {
     let target = archive::open(&context.env, schedule)?;
-    let failure = match Box::pin(claim(context, &target, schedule, Intent::Check)).await {
-        Err(error @ ClaimError::Foreign { .. }) => error.to_failure(),
-        other => return other.map(drop),
-    };
-    warn!(event = "migration_failed", code = failure.code, "cannot back up: {}", failure.message);
-    if context.topology.current().config.cluster_version >= THIRD {
+    let claimed = Box::pin(claim(context, &target, schedule, Intent::Check)).await;
+    let own = claimed.as_ref().ok().and_then(Option::as_ref);
+    let promotion = Box::pin(report_promotion(context, &target, backups, schedule.url(), own)).await;
+    match claimed {
+        // The claim of a cluster that has taken the prefix over may have another key. A schedule that is
+        // failing already checks with each retry.
+        Err(error @ (ClaimError::Foreign { .. } | ClaimError::Target(ObjstoreError::Key(_))))
+            if backups.last_failure.is_none() =>
+        {
+            let failure = error.to_failure();
+            warn!(event = "migration_failed", code = failure.code, "cannot back up: {}", failure.message);
+            fail_schedule(context, backups, failure).await?;
+            promotion
+        }
+        other => other.and(promotion),
+    }
+}
+
+/// Records `failure` for the schedule of `backups`, if the cluster version allows that.
+///
+/// # Errors
+/// Fails if the controller is unreachable, or if the schedule or its claim has changed since `backups`.
+pub async fn fail_schedule(
+    context: &BackupContext,
+    backups: &Backups,
+    failure: JobFailure,
+) -> Result<(), JobRpcError> {
+    if let Some(schedule) = &backups.schedule
+        && context.topology.current().config.cluster_version >= THIRD
+    {
         let epoch = backups.claim(schedule.url()).map_or(0, |claim| claim.token);
         let kind = Some(Kind::ScheduleRefused(ScheduleRefused { url: schedule.url().to_owned(), failure }));
         context.job_client.propose(Command { id: 0, epoch, kind }).await?;
+    }
+    Ok(())
+}
+
+/// Records a promotion from one of this cluster's chains at `url`. `own` is its claim, if it still has one.
+///
+/// The cluster goes on serving. It cannot tell a failover from a drill, and a fence would let anyone who can
+/// write to the bucket stop it.
+async fn report_promotion(
+    context: &BackupContext,
+    target: &Target,
+    backups: &Backups,
+    url: &str,
+    own: Option<&Claim>,
+) -> Result<(), ClaimError> {
+    let claimed = backups.claim(url).map_or(0, |claim| claim.chain);
+    let latest = backups.chain.as_ref().map_or(0, |chain| chain.id).max(claimed);
+    let chains = own.map_or(latest..=latest, |claim| claim.first_chain..=backups.newest_chain);
+    if *chains.end() == 0 {
+        return Ok(());
+    }
+    let found = target.last_promotion(chains).await?;
+    let Some((chain, point)) = found.filter(|(chain, point)| backups.is_new_promotion(*chain, *point)) else {
+        return Ok(());
+    };
+    warn!(url, chain, point, "a standby of this cluster was promoted, so both may be accepting writes");
+    if context.topology.current().config.cluster_version >= THIRD {
+        let found = PromotionRecord { url: url.to_owned(), chain, point, ..PromotionRecord::default() };
+        let kind = Some(Kind::RecordPromotion(found));
+        context.job_client.propose(Command { id: 0, epoch: 0, kind }).await?;
     }
     Ok(())
 }
@@ -222,7 +277,7 @@ async fn read_writer(context: &BackupContext, schedule: &BackupSchedule) -> Resu
     let url = schedule.url();
     let name_of = |backup_url: &str| {
         let name = backup_url.strip_prefix(url)?.strip_prefix('/')?;
-        Writer::is_scheduled_name(name).then(|| name.to_owned())
+        is_scheduled_name(name).then(|| name.to_owned())
     };
     let jobs = context.jobs.current();
     let job_urls = jobs.jobs.values().filter_map(|job| Some(&job.target.as_ref()?.url));

@@ -17,7 +17,7 @@ use crate::freeze_service::FreezeHandler;
 use crate::job_client::JobClient;
 use crate::job_watch::watch_jobs;
 use crate::metrics::MigrationMetrics;
-use crate::restore::{RestoreHandler, follower};
+use crate::restore::{RestoreHandler, follower, promotion};
 use crate::service::MigrationHandler;
 use crate::staging::StagingArea;
 use crate::worker::MigrationWorker;
@@ -86,6 +86,7 @@ impl BackupContext {
         spawn("the cloud migration watcher", Box::pin(watch_jobs(self.clone())));
         spawn("the cloud migration worker", Box::pin(MigrationWorker::new(self.clone()).run()));
         spawn("the restore of a continuous backup", Box::pin(follower::run(self.clone())));
+        spawn("the announcement of a promotion", Box::pin(promotion::keep_announcing(self.clone())));
         spawn("the cutover's fence", Box::pin(cutover::run(self.clone())));
         spawn("the backup schedule", Box::pin(schedule::run(self.clone())));
         spawn("the cloud migration owner", Box::pin(owner::supervise(self.clone())));

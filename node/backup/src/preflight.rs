@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_cloud_migration::{Job, JobFailure, JobOptions, JobState, JobTarget};
+use flotilla_cloud_migration::{JobFailure, JobOptions, JobState, JobTarget};
 use flotilla_env::Environment;
 use flotilla_node_base::controller::topology::Topology;
 use flotilla_node_data::shard_move::{MoveKey, MoveTracker, STEP_DELETING};
@@ -39,8 +39,7 @@ pub async fn run(
     )];
     if checks[0].ok {
         let directory = target.is_directory().then(|| target.url.clone());
-        let job = Job { target: Some(target), ..Job::default() };
-        let result = timeout(TARGET_TIMEOUT, check_target(&context.env, &job)).await;
+        let result = timeout(TARGET_TIMEOUT, check_target(&context.env, target)).await;
         let timed_out = |_| {
             Err(retryable_failure(
                 "target_unreachable",
@@ -95,8 +94,8 @@ fn permanent_failure(code: &str, message: impl Into<String>) -> JobFailure {
     }
 }
 
-async fn check_target(env: &Environment, job: &Job) -> Result<(), JobFailure> {
-    let result = async { target::open_fail_fast(env, job)?.check_writable().await };
+async fn check_target(env: &Environment, location: JobTarget) -> Result<(), JobFailure> {
+    let result = async { target::open_fail_fast(env, location)?.check_writable().await };
     result.await.map_err(|error| target::job_failure(&error, JobState::Init))
 }
 

@@ -11,6 +11,7 @@ use flotilla_cloud_migration::{BackupRecord, BackupSchedule, Backups, Command, J
 use flotilla_objstore::ObjstoreError;
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
+use flotilla_types::cluster_version::THIRD;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
@@ -22,6 +23,10 @@ use crate::BackupContext;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay after a failure to delete a backup.
 const DELETE_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The longest delay after the bucket has forbidden a deletion. It may allow it once the objects are older.
+const FORBIDDEN_RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+/// How long the target may keep a scheduled backup from making progress before the schedule fails.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs until the node stops.
 pub async fn run(context: BackupContext) {
@@ -123,10 +128,35 @@ async fn check_start(context: &BackupContext, schedule: &BackupSchedule) -> Opti
         return Some(failure);
     }
     let renew = async {
-        let prefix = target::open(&context.env, &Job { target: Some(target), ..Job::default() })?;
+        let prefix = target::open(&context.env, target)?;
         claim::claim(context, &prefix, schedule, Intent::Renew).await
     };
     Box::pin(renew).await.err().map(|error| error.to_failure())
+}
+
+/// Makes the schedule fail if `job` is its backup, and has been retrying for too long. The job goes on and
+/// keeps what it has uploaded, and its success ends the failure. `waited` is the time without progress.
+pub fn report_stall(context: &BackupContext, job: &Job, error: &ObjstoreError, waited: Duration) {
+    if waited < STALL_TIMEOUT || !target::is_scheduled(job) {
+        return;
+    }
+    let failure =
+        JobFailure { message: target::describe_wait(error), ..target::job_failure(error, job.state()) };
+    let id = job.id;
+    let reporter = context.clone();
+    context.env.spawner.spawn(async move {
+        let report = async {
+            let backups = reporter.job_client.backups().await?.backups.unwrap_or_default();
+            let is_known = backups.last_failure.as_ref().is_some_and(|known| known.code == failure.code);
+            if backups.running != id || is_known {
+                return Ok(());
+            }
+            claim::fail_schedule(&reporter, &backups, failure).await
+        };
+        if let Err(error) = Box::pin(report).await {
+            debug!(%error, "cannot record that the scheduled backup is stalled; will retry");
+        }
+    });
 }
 
 /// Returns whether neither a job nor a restore is in progress.
@@ -144,30 +174,26 @@ async fn delete_backups(context: &BackupContext) {
         // The deletion may be slow, and must not keep a replica that has stopped from closing.
         drop(group);
         let Some(expired) = backups.next_deletion() else { continue };
-        let result = match Box::pin(delete_backup(context, &backups, expired)).await {
-            Err(DeleteError::Target(ObjstoreError::Undeletable { .. })) => {
-                let url = &expired.url;
-                warn!(
-                    url,
-                    "the bucket forbids deletion, so the expired backup stays until a lifecycle rule removes it"
-                );
-                Ok(false)
-            }
-            result => result.map(|()| true).map_err(|error| error.to_string()),
-        };
-        let error = result.clone().err().unwrap_or_default();
+        let result = Box::pin(delete_backup(context, &backups, expired)).await;
+        let is_forbidden = matches!(result, Err(DeleteError::Target(ObjstoreError::Undeletable { .. })));
+        let error = result.err().map(|error| error.to_string());
         let is_withdrawal = expired.needs_withdrawal();
-        let kind = Some(Kind::BackupDeleted(BackupDeleted { error, is_withdrawal }));
+        let kind = Some(Kind::BackupDeleted(BackupDeleted {
+            error: error.clone().unwrap_or_default(),
+            is_withdrawal,
+            is_forbidden: is_forbidden && context.topology.current().config.cluster_version >= THIRD,
+        }));
         if let Err(error) = context.job_client.propose(Command { id: expired.job, epoch: 0, kind }).await {
             debug!(url = expired.url, %error, "cannot record the deletion of a backup; will retry");
         }
-        match result {
-            Ok(false) => {}
-            Ok(true) if is_withdrawal => info!(url = expired.url, "expired backup withdrawn from its chain"),
-            Ok(true) => info!(url = expired.url, "expired backup deleted"),
-            Err(error) => {
+        match error {
+            None if is_withdrawal => info!(url = expired.url, "expired backup withdrawn from its chain"),
+            None => info!(url = expired.url, "expired backup deleted"),
+            Some(error) => {
                 warn!(url = expired.url, error, "cannot delete an expired backup; will retry");
-                sleep(DELETE_RETRY_DELAY).await;
+                let schedule = backups.schedule.as_ref().filter(|_| is_forbidden);
+                let interval = Duration::from_millis(schedule.map_or(0, |schedule| schedule.interval_ms));
+                sleep(interval.clamp(DELETE_RETRY_DELAY, FORBIDDEN_RETRY_DELAY_MAX)).await;
             }
         }
     }
@@ -195,8 +221,8 @@ async fn delete_backup(
     let (schedule, newest) =
         backups.schedule.as_ref().zip(backups.kept.last()).ok_or(DeleteError::NoNewerBackup)?;
     let open = |url: &str| {
-        let target = Some(JobTarget { url: url.to_owned(), ..schedule.target.clone().unwrap_or_default() });
-        target::open(&context.env, &Job { target, ..Job::default() })
+        let target = JobTarget { url: url.to_owned(), ..schedule.target.clone().unwrap_or_default() };
+        target::open(&context.env, target)
     };
     // Someone may have deleted the newest backup, or the target may be a mount that is missing on this node.
     let dump = open(&newest.url)?;
@@ -219,16 +245,26 @@ async fn delete_backup(
             return Ok(());
         }
         if let Some(claim) = &claim {
-            prefix.delete_unused_chains(claim.first_chain..backups.oldest_used_chain(expired)).await?;
+            let unused = claim.first_chain..backups.oldest_used_chain(expired);
+            unless_forbidden(prefix.delete_unused_chains(unused).await)?;
         }
     }
     let target = open(&expired.url)?;
     target.delete_objects(&expired.directory).await?;
     target.remove_if_empty().await;
     if claim.is_some() {
-        prefix.delete_old_claims().await?;
+        unless_forbidden(prefix.delete_old_claims().await)?;
     }
     Ok(())
+}
+
+/// Lets retention finish with a backup that a lifecycle rule has deleted. Such a rule must leave the claims
+/// and each chain's point 0, and the next deletion tries them again.
+fn unless_forbidden(result: Result<(), ObjstoreError>) -> Result<(), ObjstoreError> {
+    match result {
+        Err(ObjstoreError::Undeletable { .. }) => Ok(()),
+        other => other,
+    }
 }
 
 #[cfg(test)]

@@ -134,7 +134,7 @@ impl MigrationHandler {
 
     /// Returns the response to a request to start a backup at the prefix of a schedule.
     async fn refuse_scheduled_prefix(&self, target: Option<JobTarget>) -> Option<ChangeResponse> {
-        let target = open_fail_fast(&self.context.env, &Job { target, ..Job::default() }).ok()?;
+        let target = open_fail_fast(&self.context.env, target?).ok()?;
         // The job owner checks again, and reports any other error.
         match Box::pin(target.check_not_scheduled()).await {
             Err(error @ ObjstoreError::Invalid(_)) => {
@@ -447,6 +447,11 @@ impl MigrationService for MigrationHandler {
         request: Request<SetScheduleRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let request = request.into_inner();
+        if request.dismiss_promotion {
+            audit::detail(format_args!("dismiss the promotion of a standby"));
+            let command = Command { id: 0, epoch: 0, kind: Some(Kind::DismissPromotion(Empty {})) };
+            return self.propose_command(request.request_id, command).await.map(Response::new);
+        }
         match &request.schedule {
             None => audit::detail(format_args!("remove the schedule")),
             Some(schedule) if request.take_over => {

@@ -37,26 +37,39 @@ pub struct RequestedLocation {
     pub external_id: String,
 }
 
-/// Opens the job's target with this node's credentials and the default retry policy. Writes fail
-/// unless they can use the encryption key that the job records.
+/// Opens `target` with this node's credentials and the default retry policy. Writes fail unless they can use
+/// the encryption key that it records.
 ///
 /// # Errors
 /// Fails like [`open_location`].
-pub fn open(env: &Environment, job: &Job) -> Result<Target, ObjstoreError> {
-    open_job(env, job, RequestOptions::default())
+pub fn open(env: &Environment, target: JobTarget) -> Result<Target, ObjstoreError> {
+    open_dump(env, target, "", RequestOptions::default())
 }
 
-/// Opens the job's target with the [`FAIL_FAST`] options.
+/// Like [`open`], with the [`FAIL_FAST`] options.
 ///
 /// # Errors
 /// Fails like [`open_location`].
-pub fn open_fail_fast(env: &Environment, job: &Job) -> Result<Target, ObjstoreError> {
-    open_job(env, job, FAIL_FAST)
+pub fn open_fail_fast(env: &Environment, target: JobTarget) -> Result<Target, ObjstoreError> {
+    open_dump(env, target, "", FAIL_FAST)
 }
 
-fn open_job(env: &Environment, job: &Job, options: RequestOptions) -> Result<Target, ObjstoreError> {
-    let JobTarget { url, credentials, key_id } = job.target.clone().unwrap_or_default();
-    let location = RequestedLocation { url, credentials, external_id: job.external_id.clone() };
+/// Like [`open`] for the target of `job`, which may be in a migration store.
+///
+/// # Errors
+/// Fails like [`open_location`].
+pub fn open_job(env: &Environment, job: &Job, options: RequestOptions) -> Result<Target, ObjstoreError> {
+    open_dump(env, job.target.clone().unwrap_or_default(), &job.external_id, options)
+}
+
+fn open_dump(
+    env: &Environment,
+    target: JobTarget,
+    external_id: &str,
+    options: RequestOptions,
+) -> Result<Target, ObjstoreError> {
+    let JobTarget { url, credentials, key_id } = target;
+    let location = RequestedLocation { url, credentials, external_id: external_id.to_owned() };
     Ok(open_location(env, &location, options)?.with_write_key(&key_id))
 }
 

@@ -14,8 +14,8 @@ use flotilla_dump::Digest;
 use flotilla_env::failpoints::failpoint;
 use flotilla_node_data::code_probe;
 use flotilla_objstore::{
-    FailureClass, MultipartUpload, ObjstoreError, ResumeState, Target, UploadEvents, UploadJob, UploadLimits,
-    Uploader,
+    FailureClass, MultipartUpload, ObjstoreError, RequestOptions, ResumeState, Target, UploadEvents,
+    UploadJob, UploadLimits, Uploader,
 };
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -64,9 +64,9 @@ impl FileUploader {
     /// Opens the job's target with this node's credentials.
     ///
     /// # Errors
-    /// Fails like [`target::open`], or if this node's encryption keys do not fit the job.
+    /// Fails like [`target::open_job`], or if this node's encryption keys do not fit the job.
     pub fn open(context: &BackupContext, job: &Job) -> Result<Self, ObjstoreError> {
-        let target: Target = target::open(&context.env, job)?;
+        let target: Target = target::open_job(&context.env, job, RequestOptions::default())?;
         // A node that has a key uploads no plaintext, even if the node that created the job had none.
         target.keys().write_key()?;
         let options = job.options.unwrap_or_default().with_defaults();

@@ -24,8 +24,8 @@ use tracing::{Instrument, info, info_span, warn};
 
 use super::dumper::{self, DumpError};
 use super::job_client::JobRpcError;
-use super::target;
 use super::uploader::{FileUploader, UploadError};
+use super::{schedule, target};
 use crate::BackupContext;
 
 /// How often the worker rechecks the jobs while they do not change.
@@ -347,6 +347,15 @@ impl Assignment {
         })
     }
 
+    fn on_target_error(&self, job: &Job, error: &ObjstoreError) -> WorkerError {
+        let mut health = self.target_health.lock();
+        let classified = health.on_error(job, error);
+        if let (WorkerError::Transient(_), Some(since)) = (&classified, health.failing_since) {
+            schedule::report_stall(&self.worker.context, job, error, since.elapsed());
+        }
+        classified
+    }
+
     async fn propose(&self, kind: Kind) -> Result<(), JobRpcError> {
         let (id, _, assignment) = self.key;
         let command = Command { id, epoch: assignment.into(), kind: Some(kind) };
@@ -463,7 +472,7 @@ impl Assignment {
     async fn upload(&self, job: &Job, files: &[DumpFile]) -> Result<(), WorkerError> {
         let gid = self.key.1;
         let uploader = self.worker.uploader(job);
-        let uploader = uploader.map_err(|error| self.target_health.lock().on_error(job, &error))?;
+        let uploader = uploader.map_err(|error| self.on_target_error(job, &error))?;
         let concurrency = 4 * job.options.unwrap_or_default().with_defaults().parallel_parts as usize;
         let remaining = files.iter().filter(|file| file.stage() != FileStage::Done);
         let uploads: Vec<_> = remaining.map(|file| self.upload_file(&uploader, job, file).boxed()).collect();
@@ -507,7 +516,7 @@ impl Assignment {
                 // Refresh the progress first: uploads that succeeded since the last failure reset the failure
                 // count.
                 self.fetch_files().await?;
-                return Err(self.target_health.lock().on_error(job, &error));
+                return Err(self.on_target_error(job, &error));
             }
         }
         self.worker.context.metrics.set_last_error("");

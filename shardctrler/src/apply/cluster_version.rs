@@ -124,7 +124,11 @@ fn migration_version(kind: &JobKind) -> u32 {
         JobKind::ChangeCutover(request) if !request.endpoints.is_empty() => SECOND,
         // A cutover whose commit would be refused must not fence the cluster first.
         JobKind::ChangeCutover(request) if request.state() == CutoverState::Preparing => SECOND,
-        JobKind::RecordClaim(_) | JobKind::ScheduleRefused(_) => THIRD,
+        JobKind::BackupDeleted(request) if request.is_forbidden => THIRD,
+        JobKind::RecordClaim(_)
+        | JobKind::ScheduleRefused(_)
+        | JobKind::RecordPromotion(_)
+        | JobKind::DismissPromotion(_) => THIRD,
         JobKind::Create(_)
         | JobKind::Cancel(_)
         | JobKind::Retry(_)

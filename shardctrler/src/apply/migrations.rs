@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use flotilla_cloud_migration::command::Kind;
 use flotilla_cloud_migration::restore::{StagedPoint, StandbyAction, StandbyStep};
+use flotilla_cloud_migration::schedule::is_scheduled_name;
 use flotilla_cloud_migration::store::ClusterGroup;
 use flotilla_cloud_migration::{
     ApplyResult, Backups, ClusterInfo, Command, CommandError, DumpFile, Job, JobStore, Refusal as JobRefusal,
@@ -57,22 +58,16 @@ fn demand_backup(batch: &mut CtrlerWriteBatch<'_, '_, '_>) {
         return;
     }
     let mut backups = (*batch.backups).clone();
+    let name = restore.url.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     if backups.schedule.is_some() {
         backups.due_ms = backups.due_ms.min(restore.ended_ms);
         backups.retry_ms = 0;
-    } else if restore.standby.is_some() || is_scheduled_backup(&restore.url) {
+    } else if restore.standby.is_some() || is_scheduled_name(name) {
         backups.unscheduled_since_ms = restore.ended_ms;
     } else {
         return;
     }
     batch.put_backups(backups);
-}
-
-/// Returns whether `url` ends in a name that a schedule gives its backups, as in `20270131T030000Z-m7-a1`.
-/// Nothing else in a backup says so.
-fn is_scheduled_backup(url: &str) -> bool {
-    let name = url.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
-    name.replace(|c: char| c.is_ascii_digit(), "0").starts_with("00000000T000000Z-m0")
 }
 
 /// Applies a standby's step, and keeps or adds the users of its point in the same command. Users that do not

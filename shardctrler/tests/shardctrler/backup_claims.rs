@@ -1,10 +1,10 @@
-//! The record of the claims on the prefixes of schedules.
+//! What the controller records about the prefix of a schedule: claims, promotions and refused deletions.
 
-use flotilla_cloud_migration::ClaimRecord;
-use flotilla_cloud_migration::command::{Kind, ScheduleRefused};
+use flotilla_cloud_migration::command::{BackupDeleted, Empty, Kind, ScheduleRefused};
+use flotilla_cloud_migration::{ClaimRecord, PromotionRecord};
 use flotilla_shardctrler::Code;
 use flotilla_shardctrler_testkit::migration;
-use flotilla_types::cluster_version::THIRD;
+use flotilla_types::cluster_version::{SECOND, THIRD};
 
 use crate::backup_schedule::{Cluster, HOUR, MIDNIGHT, continuous, failure};
 
@@ -55,4 +55,39 @@ fn refused_schedule_fails_at_once_and_a_takeover_hides_its_backups_from_retentio
     cluster.record_point(0, (2, 0), 0);
     cluster.back_up_at(cluster.now_ms);
     assert_eq!(cluster.backups().expired, []);
+}
+
+fn promoted(chain: u64, point: u64) -> Kind {
+    Kind::RecordPromotion(PromotionRecord { chain, point, ..PromotionRecord::default() })
+}
+
+#[test]
+fn promotion_outlives_its_schedule_and_only_a_later_one_follows_its_dismissal() {
+    assert_ne!(Cluster::at_version(SECOND, 1).try_apply(0, promoted(2, 5)).code(), Code::Ok);
+    let mut cluster = Cluster::at_version(THIRD, 1);
+    let mut open_after = |kind| {
+        cluster.apply(0, kind);
+        cluster.set(None);
+        cluster.backups().open_promotion().map(|it| (it.chain, it.point, it.found_ms))
+    };
+    assert_eq!(open_after(Kind::DismissPromotion(Empty {})), None);
+    assert_eq!(open_after(promoted(2, 5)), Some((2, 5, MIDNIGHT)));
+    assert_eq!(open_after(Kind::DismissPromotion(Empty {})), None);
+    assert_eq!([promoted(2, 5), promoted(1, 9)].map(&mut open_after), [None; 2]);
+    assert_eq!(open_after(promoted(3, 1)), Some((3, 1, MIDNIGHT)));
+}
+
+#[test]
+fn backup_that_the_bucket_refuses_to_delete_is_remembered_until_it_is_gone() {
+    let mut cluster = Cluster::at_version(THIRD, 1);
+    let first = cluster.back_up_at(MIDNIGHT);
+    cluster.back_up_at(MIDNIGHT + HOUR);
+    for (error, is_forbidden, expired) in
+        [("denied", true, 1), ("timeout", false, 1), ("denied", true, 1), ("", false, 0)]
+    {
+        let deleted = BackupDeleted { error: error.to_owned(), is_withdrawal: false, is_forbidden };
+        cluster.apply(first, Kind::BackupDeleted(deleted));
+        let backups = cluster.backups();
+        assert_eq!((backups.is_deletion_forbidden, backups.expired.len()), (is_forbidden, expired));
+    }
 }

@@ -257,7 +257,7 @@ fn only_own_backups_expire_and_only_after_a_newer_one_succeeded() {
         (vec![third], vec![first, second])
     );
     let deleted =
-        |error: &str| Kind::BackupDeleted(BackupDeleted { error: error.to_owned(), is_withdrawal: false });
+        |error: &str| Kind::BackupDeleted(BackupDeleted { error: error.to_owned(), ..Default::default() });
     assert_eq!(cluster.try_apply(third, deleted("")).code(), Code::NotFound);
     cluster.apply(first, deleted("denied"));
     assert_eq!(ids(&cluster.backups().expired), [second, first], "a failure does not block the others");
@@ -525,7 +525,11 @@ fn withdrawn_base_and_its_points_stay_until_the_next_regular_backup() {
     for error in ["denied", "", ""] {
         cluster.apply(
             first,
-            Kind::BackupDeleted(BackupDeleted { error: error.to_owned(), is_withdrawal: true }),
+            Kind::BackupDeleted(BackupDeleted {
+                error: error.to_owned(),
+                is_withdrawal: true,
+                is_forbidden: false,
+            }),
         );
         assert_eq!(cluster.backups().delete_error.is_empty(), error.is_empty());
     }

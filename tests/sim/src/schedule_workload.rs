@@ -158,7 +158,7 @@ pub async fn set(
 pub fn request(request_id: u64, schedule: Option<BackupSchedule>) -> SetScheduleRequest {
     let reset =
         schedule.iter().flat_map(|_| ["point_interval_ms", "backlog_bytes"]).map(str::to_owned).collect();
-    SetScheduleRequest { request_id, schedule, reset, take_over: false }
+    SetScheduleRequest { request_id, schedule, reset, ..SetScheduleRequest::default() }
 }
 
 /// Returns the response of the controller's leader to `request`, or `None` after two minutes.

@@ -67,6 +67,9 @@ pub struct Outcome {
     /// Why the standby has refused a cluster setting or the backup schedule during this call. A standby of
     /// cluster version 3 that is left without a schedule is unhealthy until an operator sets or removes it.
     pub refusals: Vec<String>,
+    /// The differences in access that [`Options::force`] has accepted during this call, such as the source's
+    /// users that the standby has dropped in favour of its own.
+    pub access_differences: Vec<String>,
 }
 
 /// The error of [`run`] or [`cancel`]. At most one cluster is writable after any of them, unless an operator
@@ -147,6 +150,8 @@ struct Seen {
     is_promoted: bool,
     /// What the standby has refused to take over.
     refusals: Vec<String>,
+    /// What the last check of the users has accepted.
+    access_differences: Vec<String>,
 }
 
 /// Does the work of [`run`] until a request fails.
@@ -178,17 +183,25 @@ async fn take_steps(
             Err(problem) => return Err(give_up(source, standby, state, CutoverError::Refused(problem)).await),
         };
         let waiting = match step {
-            Step::Finish => return Ok(Outcome { record: cutover, refusals: seen.refusals.clone() }),
+            Step::Finish => {
+                let Seen { refusals, access_differences, .. } = std::mem::take(seen);
+                return Ok(Outcome { record: cutover, refusals, access_differences });
+            }
             Step::Wait(reason) => Some(reason),
             Step::Begin(request) => {
-                check_users(source, standby, options).await?;
+                seen.access_differences = check_users(source, standby, options).await?;
                 let refusal = calls::change(source, request).await?;
                 seen.has_begun = refusal.is_none();
                 refusal
             }
             Step::Change(request) => calls::change(source, request).await?,
             Step::Commit(request) => match check_final_users(source, standby, &facts, options).await {
-                Ok(()) => calls::change(source, request).await?,
+                Ok(differences) => {
+                    if !facts.is_promoted() {
+                        seen.access_differences = differences;
+                    }
+                    calls::change(source, request).await?
+                }
                 Err(error @ CutoverError::Refused(_)) => {
                     return Err(give_up(source, standby, state, error).await);
                 }
@@ -336,7 +349,7 @@ async fn read_facts(source: &Admin, standby: &Admin) -> Result<Facts, CutoverErr
     })
 }
 
-async fn check_users(source: &Admin, standby: &Admin, options: Options) -> Result<(), CutoverError> {
+async fn check_users(source: &Admin, standby: &Admin, options: Options) -> Result<Vec<String>, CutoverError> {
     let source = access_rules(source).await.map_err(CutoverError::Source)?;
     let standby = access_rules(standby).await.map_err(CutoverError::Standby)?;
     plan::check_users(&source, &standby, options).map_err(CutoverError::Refused)
@@ -347,7 +360,7 @@ async fn check_final_users(
     standby: &Admin,
     facts: &Facts,
     options: Options,
-) -> Result<(), CutoverError> {
+) -> Result<Vec<String>, CutoverError> {
     let source = access_rules(source).await.map_err(CutoverError::Source)?;
     facts.check_backup_users(&source.rules).map_err(CutoverError::Refused)?;
     // A promoted standby may already have the source's users, in another state.

@@ -222,30 +222,35 @@ pub(super) fn check_cancel(cutover: &Cutover, facts: Option<&Facts>, force: bool
 
 /// Checks that the source's users will have the same access on the standby, as far as `options` demand it.
 /// Opening the standby adds and enables them, but it keeps its own users and roles of the same names.
+/// Returns the differences that `force` has accepted.
 pub(super) fn check_users(
     source: &AccessReport,
     standby: &AccessReport,
     options: Options,
-) -> Result<(), String> {
-    let problem = match (source.status.enforced, standby.status.enforced) {
+) -> Result<Vec<String>, String> {
+    let conflicts = match (source.status.enforced, standby.status.enforced) {
         (true, false) if !options.insecure => {
             return Err("the source is secure, but the standby is open and would serve its data to anyone; \
                         start the standby's nodes with --certs-dir, or add --insecure to accept that"
                 .to_owned());
         }
-        (_, false) => None,
-        (false, true) => Some("requires credentials, unlike the source; use an open standby".to_owned()),
-        (true, true) => find_conflict(&source.rules, &standby.rules),
+        (_, false) => Vec::new(),
+        (false, true) => vec![("requires credentials, unlike the source".to_owned(), "use an open standby")],
+        (true, true) => find_conflicts(&source.rules, &standby.rules),
     };
-    match problem.filter(|_| !options.force) {
-        Some(problem) => Err(format!("the standby {problem}, or add --force if that is intended")),
-        None => Ok(()),
+    if options.force || conflicts.is_empty() {
+        return Ok(conflicts
+            .into_iter()
+            .map(|(conflict, _)| format!("the new cluster {conflict}"))
+            .collect());
     }
+    let problems: Vec<_> = conflicts.iter().map(|(conflict, cure)| format!("{conflict}; {cure}")).collect();
+    Err(format!("the standby {}, or add --force if that is intended", problems.join(". It also ")))
 }
 
-/// Describes the standby's `own` rules that would change the access of a user of `source`. It names all of
-/// them, because `--force` accepts all.
-fn find_conflict(source: &AccessRules, own: &AccessRules) -> Option<String> {
+/// Describes the standby's `own` rules that would change the access of a user of `source`, each with its
+/// cure. It names all of them, because `--force` accepts all.
+fn find_conflicts(source: &AccessRules, own: &AccessRules) -> Vec<(String, &'static str)> {
     let users = source.users.iter().filter(|it| own.user(&it.name).is_some_and(|own| own != *it));
     let roles = source.roles.iter().filter(|it| own.role(&it.name).is_some_and(|own| own != *it));
     let users = users.map(|user| format!("user {}", user.name));
@@ -254,16 +259,17 @@ fn find_conflict(source: &AccessRules, own: &AccessRules) -> Option<String> {
         it.tokens.is_empty() && own.certificate_cutoff_ms(&it.name) > source.certificate_cutoff_ms(&it.name)
     };
     let cut_off: Vec<_> = source.users.iter().filter(is_cut_off).map(|user| user.name.as_str()).collect();
-    let mut problems = Vec::new();
+    let mut conflicts = Vec::new();
     if !different.is_empty() {
-        problems.push(format!("has its own, different {}; delete each there", different.join(", ")));
+        let conflict = format!("keeps its own, different {} in place of the source's", different.join(", "));
+        conflicts.push((conflict, "delete each there"));
     }
     if !cut_off.is_empty() {
-        problems.push(format!(
-            "has deleted users named {}, and will refuse the earlier certificates for those names; give each \
-             such user a token",
+        let conflict = format!(
+            "has deleted users named {}, and refuses the earlier certificates for those names",
             cut_off.join(", ")
-        ));
+        );
+        conflicts.push((conflict, "give each such user a token"));
     }
-    (!problems.is_empty()).then(|| problems.join(". It also "))
+    conflicts
 }

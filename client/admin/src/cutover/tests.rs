@@ -101,7 +101,7 @@ fn users_must_keep_their_access() {
         AccessReport { rules: AccessRules { users, ..AccessRules::default() }, status }
     };
     let check = |standby| plan::check_users(&report(true, "shop", "writer"), &standby, Options::default());
-    assert_eq!(check(report(true, "operator", "admin")), Ok(()));
+    assert_eq!(check(report(true, "operator", "admin")), Ok(Vec::new()));
     assert!(check(report(true, "shop", "reader")).unwrap_err().contains("user shop"));
     let with_two_users = |role| {
         let mut both = report(true, "ada", role);
@@ -110,6 +110,12 @@ fn users_must_keep_their_access() {
     };
     let refusal = plan::check_users(&with_two_users("writer"), &with_two_users("reader"), Options::default());
     assert!(refusal.unwrap_err().contains("user ada, user shop"));
+    let force = Options { force: true, ..Options::default() };
+    let dropped = plan::check_users(&with_two_users("writer"), &with_two_users("reader"), force).unwrap();
+    assert_eq!(
+        dropped,
+        ["the new cluster keeps its own, different user ada, user shop in place of the source's"]
+    );
     assert!(check(report(false, "shop", "writer")).unwrap_err().contains("is open"));
     let is_allowed = |enforced, force, insecure| {
         let options = Options { force, insecure, ..Options::default() };

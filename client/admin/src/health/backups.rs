@@ -1,4 +1,4 @@
-//! Finds freezes, an open restore and a backup schedule that is missing or does not work.
+//! Finds freezes, an open restore, a promoted standby, and a backup schedule that is missing or fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -120,17 +120,18 @@ fn freeze_problem(view: &ClusterView, freeze: &ActiveFreeze) -> Problem {
     let verb = if freeze.groups.len() == 1 { "has" } else { "have" };
     let message = format!("{} {verb} been frozen (read-only) {cause}", format::groups(gids.clone()));
     let age_ms = freeze.since_ms.map(|since_ms| view.median_clock_ms().saturating_sub(since_ms));
-    let problem = Problem { severity, ..Problem::new(ProblemKind::Frozen, message, next_step) };
+    let problem =
+        Problem { severity, ..Problem::new(ProblemKind::Frozen, message, next_step) }.routine_if(is_routine);
     problem.in_groups(gids).aged(view.now_ms, age_ms)
 }
 
-/// Returns one problem each if the backup schedule is missing, failing or overdue, its last point is old, or
-/// its retention is failing. Their start is relative to `now_ms`.
+/// Returns one problem each if a standby was promoted, if the backup schedule is missing, failing or overdue,
+/// its last point is old, or its retention is failing. Their start is relative to `now_ms`.
 pub fn schedule_problems(response: &GetBackupsResponse, now_ms: u64) -> Vec<Problem> {
     let Some(backups) = &response.backups else { return Vec::new() };
     let running = response.job.as_ref().filter(|job| !job.state().is_terminal());
     let problem = |message: String, next_step| Problem::new(ProblemKind::BackupFailing, message, next_step);
-    let mut problems = Vec::new();
+    let mut problems = Vec::from_iter(promotion_problem(backups, response.now_ms, now_ms));
     if backups.unscheduled_since_ms != 0 {
         let cause = match &response.restore {
             Some(restore) => format!(
@@ -197,9 +198,45 @@ pub fn schedule_problems(response: &GetBackupsResponse, now_ms: u64) -> Vec<Prob
         let message = format!("the continuous backup has no restorable point {period}: {cause}");
         problems.push(problem(message, next_step).aged(now_ms, age_ms));
     }
-    if !backups.delete_error.is_empty() {
-        let message = format!("cannot delete the expired backup {}", backups.delete_error);
-        problems.push(problem(message, "allow the nodes to delete objects in the backup's location"));
-    }
+    problems.extend(retention_problem(backups));
     problems
+}
+
+/// `controller_ms` is the time on the controller's clock at `now_ms`.
+fn promotion_problem(backups: &Backups, controller_ms: u64, now_ms: u64) -> Option<Problem> {
+    let promotion = backups.open_promotion().filter(|_| !backups.cutover_state().needs_fence())?;
+    let problem = Problem::new(
+        ProblemKind::StandbyPromoted,
+        format!(
+            "a standby of this cluster was promoted from {}, so both may be accepting writes that the other \
+             lacks",
+            promotion.url
+        ),
+        "if that cluster has replaced this one, keep clients away from this one and shut it down; if it was \
+         a drill or is gone, run `flotilla backup schedule --dismiss-promotion`",
+    );
+    Some(
+        problem
+            .aged(now_ms, controller_ms.checked_sub(promotion.found_ms).filter(|_| promotion.found_ms > 0)),
+    )
+}
+
+fn retention_problem(backups: &Backups) -> Option<Problem> {
+    if backups.is_deletion_forbidden {
+        let count = backups.expired.len();
+        let stay = if count == 1 { "backup stays" } else { "backups stay" };
+        return Some(Problem::new(
+            ProblemKind::DeletionForbidden,
+            format!("the bucket forbids deletion, so {count} expired {stay} there: {}", backups.delete_error),
+            "allow the nodes to delete, and they catch up by themselves; if it is on purpose, limit the \
+             bucket's growth with a lifecycle rule",
+        ));
+    }
+    (!backups.delete_error.is_empty()).then(|| {
+        Problem::new(
+            ProblemKind::BackupFailing,
+            format!("cannot delete the expired backup {}", backups.delete_error),
+            "remove the cause; the deletion is retried automatically",
+        )
+    })
 }

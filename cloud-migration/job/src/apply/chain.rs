@@ -5,9 +5,9 @@
 
 use crate::apply::{ApplyResult, truncate_utf8};
 use crate::command::RecordPoint;
-use crate::refusal::{CommandError, Refusal, RefusalKind};
+use crate::refusal::{CommandError, Refusal, RefusalKind, ensure};
 use crate::store::JobStore;
-use crate::{Backups, ChainRecord, limits};
+use crate::{Backups, ChainRecord, PromotionRecord, limits};
 
 /// Turns continuous backup on or off, after the schedule of `old` has been replaced with that of `new`.
 pub(super) fn follow_schedule(old: &Backups, new: &mut Backups, now_ms: u64) {
@@ -16,6 +16,7 @@ pub(super) fn follow_schedule(old: &Backups, new: &mut Backups, now_ms: u64) {
     new.chain = is_on.then(|| new.chain.take().unwrap_or_else(fresh));
     new.newest_chain = old.newest_chain;
     new.claims.clone_from(&old.claims);
+    new.promotion.clone_from(&old.promotion);
     new.must_stop_archiving = !is_on && (old.chain.is_some() || old.must_stop_archiving);
     // A chain has one encryption key, so that the previous key can be retired with its backups.
     let key_id = |backups: &Backups| Some(backups.schedule.as_ref()?.target.as_ref()?.key_id.clone());
@@ -74,5 +75,30 @@ pub(super) fn record_point(
 /// Records that no group keeps changes for a continuous backup any more.
 pub(super) fn record_stop(store: &mut impl JobStore) -> ApplyResult {
     store.set_backups(Backups { must_stop_archiving: false, ..store.backups() });
+    ApplyResult::default()
+}
+
+/// Records that a standby was promoted. A promotion that is known, and perhaps dismissed, changes nothing.
+pub(super) fn record_promotion(
+    store: &mut impl JobStore,
+    found: &PromotionRecord,
+    now_ms: u64,
+) -> Result<ApplyResult, CommandError> {
+    ensure(found.url.len() <= limits::URL_BYTES_MAX, || "url: it is too long".to_owned())?;
+    let backups = store.backups();
+    if backups.is_new_promotion(found.chain, found.point) {
+        let promotion = Some(PromotionRecord { found_ms: now_ms, is_dismissed: false, ..found.clone() });
+        store.set_backups(Backups { promotion, ..backups });
+    }
+    Ok(ApplyResult::default())
+}
+
+/// Dismisses the recorded promotion, if there is one.
+pub(super) fn dismiss_promotion(store: &mut impl JobStore) -> ApplyResult {
+    let mut backups = store.backups();
+    if let Some(promotion) = &mut backups.promotion {
+        promotion.is_dismissed = true;
+        store.set_backups(backups);
+    }
     ApplyResult::default()
 }

@@ -31,7 +31,7 @@ pub(super) fn record(
         // The previous writer may count on the same backups, so retention forgets them.
         backups.kept.clear();
         backups.expired.clear();
-        backups.delete_error.clear();
+        backups.clear_delete_error();
         backups.end_chain();
         backups.due_ms = now_ms;
         backups.retry_ms = 0;

@@ -82,6 +82,8 @@ fn dispatch(store: &mut impl JobStore, command: &Command, now_ms: u64) -> Result
         Kind::BackupDeleted(request) => schedule::record_deletion(store, command.id, request),
         Kind::RecordPoint(point) => chain::record_point(store, command.epoch, point),
         Kind::ArchivingStopped(_) => Ok(chain::record_stop(store)),
+        Kind::RecordPromotion(found) => chain::record_promotion(store, found, clock_ms),
+        Kind::DismissPromotion(_) => Ok(chain::dismiss_promotion(store)),
         Kind::RecordClaim(request) => claim::record(store, command.epoch, request, clock_ms),
         Kind::ScheduleRefused(request) => claim::record_refusal(store, command.epoch, request, clock_ms),
         Kind::SkipFreezeIds(id) => {

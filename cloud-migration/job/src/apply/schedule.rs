@@ -266,13 +266,14 @@ pub(super) fn record_deletion(
     if !request.error.is_empty() {
         let message = format!("{}: {}", record.url, request.error);
         backups.delete_error = truncate_utf8(&message, limits::MESSAGE_BYTES_MAX);
+        backups.is_deletion_forbidden = request.is_forbidden;
         backups.expired.push(record);
     } else if request.is_withdrawal {
         record.withdrawn_after = backups.kept.last().map_or(id, |newest| newest.job);
         backups.expired.insert(index, record);
     }
     if backups.next_deletion().is_none() {
-        backups.delete_error.clear();
+        backups.clear_delete_error();
     }
     store.set_backups(backups);
     Ok(ApplyResult { id, ..ApplyResult::default() })

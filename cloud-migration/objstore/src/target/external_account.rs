@@ -151,9 +151,14 @@ impl ExternalAccount {
     async fn subject_token(&self) -> Result<String, RequestFailure> {
         let Source { file, url, headers, format, .. } = &self.config.credential_source;
         let bytes = match file {
-            Some(path) => std::fs::read(path).map(Bytes::from).map_err(|error| {
-                RequestFailure::denied(format!("cannot read the token file {path}: {error}"), Cause::Login)
-            })?,
+            Some(path) => flotilla_resources::user_file::read_bytes(path.as_ref()).map(Bytes::from).map_err(
+                |error| {
+                    RequestFailure::denied(
+                        format!("cannot read the token file {path}: {error}"),
+                        Cause::Login,
+                    )
+                },
+            )?,
             None => {
                 let headers: Vec<_> = headers.iter().map(|(name, value)| (&name[..], &value[..])).collect();
                 self.send(Method::GET, url.as_deref().unwrap_or_default(), &headers, String::new()).await?

@@ -14,3 +14,4 @@ mod restrictions;
 mod support;
 mod upload;
 mod verify;
+mod versioning;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{Empty, Kind, RecordPoint};
-use flotilla_cloud_migration::{BackupSchedule, Backups, ChainRecord, Command, CutoverState, Job};
+use flotilla_cloud_migration::{BackupSchedule, Backups, ChainRecord, Command, CutoverState};
 use flotilla_dump::{Base, Claim, ManifestAccess, Point, PointSource};
 use flotilla_env::Environment;
 use flotilla_node_data::replica::reconciler::ActionError;
@@ -108,7 +108,7 @@ pub async fn run(context: &BackupContext) {
 
 /// Opens the location of `schedule`, with a single retry for each request.
 pub(crate) fn open(env: &Environment, schedule: &BackupSchedule) -> Result<Target, ObjstoreError> {
-    target::open_fail_fast(env, &Job { target: schedule.target.clone(), ..Job::default() })
+    target::open_fail_fast(env, schedule.target.clone().unwrap_or_default())
 }
 
 /// Returns the controller's state if this node leads it, and no recovery is changing the groups' data.

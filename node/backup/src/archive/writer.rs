@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_cloud_migration::{CounterRange, Job, JobTarget, WriteIncrementRequest, WriteIncrementResponse};
+use flotilla_cloud_migration::{CounterRange, JobTarget, WriteIncrementRequest, WriteIncrementResponse};
 use flotilla_dump::{IncrementObject, ShardRows};
 use flotilla_env::Environment;
 use flotilla_node_data::replica::{HostedReplica, Replicas};
@@ -118,7 +118,7 @@ impl IncrementWriter {
         let cached = self.target.lock().take();
         let target = match cached {
             Some((cached, target)) if cached == location => target,
-            _ => target::open(env, &Job { target: Some(location.clone()), ..Job::default() })?,
+            _ => target::open(env, location.clone())?,
         };
         target.put(key, bytes, WriteMode::Overwrite).await?;
         *self.target.lock() = Some((location, target));

@@ -13,7 +13,7 @@ use flotilla_cloud_migration::{
 };
 use flotilla_dump::{DumpPlan, Manifest, ManifestAccess};
 use flotilla_env::failpoints::failpoint;
-use flotilla_objstore::{ListedUpload, ObjstoreError};
+use flotilla_objstore::{ListedUpload, ObjstoreError, RequestOptions, Target};
 use flotilla_proto::migration_v1::{ChangeCode, ChangeResponse};
 use flotilla_shardkv::api::freeze::Freeze;
 use flotilla_types::{ConfigNum, GroupId, Wire};
@@ -26,7 +26,7 @@ use crate::BackupContext;
 use crate::claim::{self, ClaimError, Intent};
 use crate::freeze;
 use crate::job_client::JobRpcError;
-use crate::target;
+use crate::{schedule, target};
 
 /// How long a group stays frozen without a renewal. It is longer than a job owner failover.
 pub(super) const FREEZE_LEASE: Duration = Duration::from_secs(30);
@@ -124,6 +124,10 @@ impl JobOwner {
         }
     }
 
+    fn open_target(&self, job: &Job) -> Result<Target, ObjstoreError> {
+        target::open_job(&self.context.env, job, RequestOptions::default())
+    }
+
     async fn advance(&self, state: JobState) -> TaskOutcome {
         let set_progress = SetProgress { state: state.into(), ..SetProgress::default() };
         self.complete(Kind::SetProgress(set_progress)).await
@@ -136,7 +140,7 @@ impl JobOwner {
             return outcome;
         }
         let register = async {
-            let target = target::open(&self.context.env, job)?;
+            let target = self.open_target(job)?;
             target.keys().write_key()?;
             if target.has_manifest().await? {
                 let url = job.target.clone().unwrap_or_default().url;
@@ -188,6 +192,7 @@ impl JobOwner {
                     warn!(migration = job.id, %error, "the upload waits for working credentials");
                 }
             }
+            schedule::report_stall(&self.context, job, error, waited);
             return TaskOutcome::Retry(error.to_string());
         }
         TaskOutcome::Fail(match frozen_timeout_ms {
@@ -285,8 +290,7 @@ impl JobOwner {
             target: Some(JobTarget { url: url.to_owned(), ..own.clone() }),
             ..BackupSchedule::default()
         });
-        let prefix =
-            target::open(&self.context.env, &Job { target: schedule.target.clone(), ..Job::default() })?;
+        let prefix = target::open(&self.context.env, schedule.target.clone().unwrap_or_default())?;
         Box::pin(claim::claim(&self.context, &prefix, &schedule, Intent::Check)).await.map(drop)
     }
 
@@ -312,7 +316,7 @@ impl JobOwner {
             Err(error) => return error.into(),
         };
         let plan = DumpPlan::from_job(job, &files).to_json();
-        let put = async { target::open(&self.context.env, job)?.put_plan(&job.directory(), &plan).await };
+        let put = async { self.open_target(job)?.put_plan(&job.directory(), &plan).await };
         match put.await {
             Ok(()) => self.advance(JobState::Upload).await,
             Err(error) => self.target_error_outcome(job, &error, waited),
@@ -344,8 +348,8 @@ impl JobOwner {
         };
         let put = async {
             // Best effort: leftover empty uploads are no reason to fail a complete dump.
-            match target::open_fail_fast(&self.context.env, job)?.abort_empty_uploads(&job.directory()).await
-            {
+            let cleanup = target::open_job(&self.context.env, job, target::FAIL_FAST)?;
+            match cleanup.abort_empty_uploads(&job.directory()).await {
                 Ok(aborted) => self.context.metrics.add_aborted_uploads(aborted),
                 Err(error) => {
                     warn!(
@@ -355,7 +359,7 @@ impl JobOwner {
                     )
                 }
             }
-            let target = target::open(&self.context.env, job)?;
+            let target = self.open_target(job)?;
             // The first files may have been uploaded hours ago, so check that they are still intact.
             target.check_lengths_and_etags(&manifest).await?;
             target.put_manifest(&manifest.to_json()).await?;
@@ -421,7 +425,7 @@ impl JobOwner {
             Err(ClaimError::Foreign { .. } | ClaimError::Target(ObjstoreError::Key(_))) => return Ok(()),
             checked => checked?,
         }
-        let target = target::open(&self.context.env, job)?;
+        let target = self.open_target(job)?;
         let recorded: Vec<ListedUpload> = files
             .into_iter()
             .filter(|file| file.stage() != FileStage::Done)

@@ -1,12 +1,11 @@
-//! Handles the requests to restore, follow or promote a continuous backup, on any node.
+//! Handles the requests to restore or follow a continuous backup, on any node.
 //!
 //! A request only changes the controller's record and then reports on it. The `follower` does the work.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_cloud_migration::command::{Kind, RestoreAction};
-use flotilla_cloud_migration::restore::{Promotion, StandbyAction, StandbyStep};
+use flotilla_cloud_migration::command::RestoreAction;
 use flotilla_cloud_migration::{
     JobFailure, RestoreOutcome, RestorePhase, RestoreRecord, Standby, StandbyBase,
 };
@@ -17,26 +16,21 @@ use flotilla_proto::duration::format_time_millis;
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
 use flotilla_types::cluster_version::THIRD;
 use flotilla_types::mutants::{self, Mutant};
-use tokio::time::{Instant, sleep, timeout};
-use tracing::warn;
+use tokio::time::{Instant, sleep};
 
 use super::importer::Importer;
 use super::progress::ProgressReporter;
-use super::steps::{self, latest, propose};
-use super::{RestoreError, location, source, users};
+use super::steps::{self, latest};
+use super::{RestoreError, location, users};
 use crate::BackupContext;
-use crate::target::{FAIL_FAST, RequestedLocation, open_location};
+use crate::target::{RequestedLocation, open_location};
 
 /// How often a request reads the record.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the restore may fail without progress before a request stops waiting for it.
-const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a promotion tries to write to the backup's location, which may be lost.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How far a requested time may be ahead of this node's clock.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
-const FORCE_ADVICE: &str = "if the backup is lost, `flotilla restore --promote --force` opens the standby at the \
-                            point that it holds";
 
 pub(super) fn open(
     context: &BackupContext,
@@ -250,86 +244,6 @@ async fn check_is_newest(target: &Target, url: &str, point: &Point) -> Result<()
     )))
 }
 
-/// Lets the standby catch up with the backup, unless the request says otherwise, and publishes it.
-pub(super) async fn promote(
-    context: &BackupContext,
-    request: &RunRequest,
-    reporter: &ProgressReporter,
-) -> Result<RestoreProgress, RestoreError> {
-    let record = latest(context).await?.unwrap_or_default();
-    let is_standby = |standby: &&Standby| standby.follows && record.outcome() != RestoreOutcome::Abandoned;
-    let Some(standby) = record.standby.as_ref().filter(is_standby) else {
-        let message = "this cluster is not a standby; check --endpoints, or see `flotilla restore --follow`";
-        return Err(RestoreError::Refused(message.to_owned()));
-    };
-    if ![0, record.id].contains(&request.restore_id) {
-        return Err(RestoreError::Refused("restore_id: this cluster is another standby".to_owned()));
-    }
-    let access_digest = request.access_digest.clone();
-    if !matches!(access_digest.len(), 0 | 64) {
-        return Err(RestoreError::Refused("access_digest: send 64 hex digits, or none".to_owned()));
-    }
-    let mut promotion = Promotion { chain: request.chain, min_point: request.min_point, access_digest };
-    let is_cutover = request.min_point != 0;
-    if !is_cutover && standby.stop_point == 0 {
-        users::check_promotion(context, request, standby)?;
-    }
-    let mut rules = None;
-    if !is_cutover && !request.force && standby.stop_point == 0 {
-        let catch_up = async {
-            let target = open(context, &record.url, &standby.credentials, FAIL_FAST)?;
-            let newest =
-                target.newest_point(standby.base.chain, standby.point.max(standby.base.first)).await?;
-            if let Err(RestoreError::Refused(reason)) = check_history(&target, standby, &newest).await {
-                return Ok((None, Some(reason)));
-            }
-            wait(context, record.id, Some(&newest), reporter).await?;
-            // That may have taken hours, in which the source may have come back.
-            let newest = target.newest_point(newest.chain, newest.number).await?;
-            // If it has added points and failed again, the controller refuses to open without them.
-            promotion.chain = newest.chain;
-            promotion.min_point = newest.number;
-            // A chain that has no base yet cannot be restored, but shows that the source runs.
-            let chain = newest.chain.max(target.next_chain().await? - 1);
-            let from = if chain == newest.chain { newest.number } else { 0 };
-            let written = target.last_point(chain, from).await?;
-            let verdict = source::why_running(context, &target, &written).await?;
-            users::rules_of(newest.access.as_ref()).map(|rules| (rules, verdict))
-        };
-        let (newest_rules, verdict) =
-            Box::pin(catch_up).await.map_err(|error| with_advice(error.to_failure(), FORCE_ADVICE))?;
-        // The standby has caught up by now, so a repetition with `force` loses no point.
-        if let Some(reason) = verdict {
-            return Err(RestoreError::Refused(reason));
-        }
-        rules = newest_rules;
-        Box::pin(users::check(context, request, rules.as_ref())).await?;
-    }
-    let action =
-        StandbyAction { restore: record.id, revision: 0, step: Some(StandbyStep::Promote(promotion)) };
-    propose(context, Kind::Standby(action)).await?;
-    if !is_cutover {
-        Box::pin(announce_promotion(context, &record, standby)).await;
-    }
-    await_served(context, record.id, rules, reporter).await
-}
-
-/// Tries to tell the source of the promotion. If a cutover to this standby has fenced it, it stays fenced.
-async fn announce_promotion(context: &BackupContext, record: &RestoreRecord, standby: &Standby) {
-    let put = async {
-        // The standby may have advanced between `standby` and its promotion.
-        let Standby { base, stop_point, .. } =
-            latest(context).await?.and_then(|it| it.standby).unwrap_or_default();
-        open(context, &record.url, &standby.credentials, FAIL_FAST)?
-            .put_promotion(record.id, base.chain, stop_point)
-            .await?;
-        Ok::<(), RestoreError>(())
-    };
-    if !matches!(timeout(ANNOUNCE_TIMEOUT, put).await, Ok(Ok(()))) {
-        warn!("cannot record the promotion in the backup's location; keep the source down");
-    }
-}
-
 /// Fails if this cluster is a standby, whose source's clients may already be waiting for it to open.
 pub(super) async fn check_not_following(context: &BackupContext) -> Result<(), RestoreError> {
     let record = latest(context).await?.unwrap_or_default();
@@ -342,7 +256,7 @@ pub(super) async fn check_not_following(context: &BackupContext) -> Result<(), R
 }
 
 /// Waits until the restore is published and served. `rules` are those of the backup, if they were read.
-async fn await_served(
+pub(super) async fn await_served(
     context: &BackupContext,
     id: u64,
     mut rules: Option<AccessRules>,
@@ -358,7 +272,7 @@ async fn await_served(
 }
 
 /// Reports the progress of restore `id` until it holds `point` or is published.
-async fn wait(
+pub(super) async fn wait(
     context: &BackupContext,
     id: u64,
     point: Option<&Point>,
@@ -404,7 +318,7 @@ fn progress(standby: &Standby) -> RestoreProgress {
     }
 }
 
-fn with_advice(failure: JobFailure, advice: &str) -> RestoreError {
+pub(super) fn with_advice(failure: JobFailure, advice: &str) -> RestoreError {
     RestoreError::Standby(JobFailure { message: format!("{}; {advice}", failure.message), ..failure })
 }
 

@@ -25,6 +25,7 @@
 //! | `steps` | opens, publishes and abandons |
 //! | `dump` | loads a dump: the `readers` share its files, and the `importer` commits their batches |
 //! | `follower` | drives the restore of a continuous backup, one `round` of increments after another |
+//! | `promotion` | opens a standby, and records that in the backup for its source |
 //! | `source` | decides whether the source of a standby may still be running |
 //! | `users` | adds the backup's users and roles, and keeps secured data out of an open cluster |
 //! | [`refill`] | loads single shards during a recovery from a lost quorum |
@@ -34,6 +35,7 @@ mod dump;
 pub mod follower;
 mod importer;
 mod progress;
+pub mod promotion;
 mod readers;
 pub mod refill;
 mod request;

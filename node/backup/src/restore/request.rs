@@ -11,7 +11,7 @@ use tracing::{info, warn};
 use super::dump::Dump;
 use super::importer::Importer;
 use super::progress::ProgressReporter;
-use super::{RestoreError, continuous, location, steps, users};
+use super::{RestoreError, continuous, location, promotion, steps, users};
 use crate::BackupContext;
 
 /// Spawns a restore, or abandons the open one if the request says so, and returns a channel of its progress.
@@ -64,7 +64,7 @@ async fn run(
     }
     reporter.enter_phase(RestorePhase::Check).await;
     if request.promote {
-        return Box::pin(continuous::promote(context, request, reporter)).await;
+        return Box::pin(promotion::promote(context, request, reporter)).await;
     }
     if !request.follow && request.at_ms == 0 {
         match Dump::open(context, location(request), RequestOptions::default()).await {

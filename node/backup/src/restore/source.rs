@@ -37,9 +37,11 @@ pub(super) async fn why_running(
         Some(source) => answering_node(context, source).await,
         None => None,
     };
+    let mut advice = "";
     let reason = if last.cutover == 0 && target.has_end(last.chain).await? {
         "it turned its continuous backup off".to_owned()
     } else if let Some(address) = answering {
+        advice = ". If that node is of a new installation, stop it and repeat this";
         format!("a node answers at its address {}", address.escape_debug())
     } else if let Err(message) = check_points_have_stopped(last, context.env.clock.now_ms()) {
         return Ok(Some(message));
@@ -55,7 +57,7 @@ pub(super) async fn why_running(
     Ok(Some(format!(
         "the source may still be running: {reason}. Both clusters would accept writes, and this one lacks those \
          since {}. If it runs, use `flotilla migration cutover`, which needs its continuous backup. If it is \
-         lost, keep it down and add --force. If a new installation answers, stop that and repeat this",
+         lost, keep it down and add --force{advice}",
         format_time_millis(last.time_ms)
     )))
 }

@@ -5,7 +5,9 @@
 
 use flotilla_types::mutants::{self, Mutant};
 
-pub use super::generated::{BackupRecord, BackupSchedule, Backups, ChainRecord, ClaimRecord};
+pub use super::generated::{
+    BackupRecord, BackupSchedule, Backups, ChainRecord, ClaimRecord, PromotionRecord,
+};
 use super::limits;
 use super::refusal::{Refusal, ensure};
 
@@ -75,6 +77,12 @@ impl BackupSchedule {
     }
 }
 
+/// Returns whether `name` begins like that of a scheduled backup, `20261230T050127Z-m7-a1-54058a51`. Nothing
+/// else in a backup says that a schedule has taken it.
+pub fn is_scheduled_name(name: &str) -> bool {
+    name.replace(|c: char| c.is_ascii_digit(), "0").starts_with("00000000T000000Z-m0")
+}
+
 impl BackupRecord {
     /// Returns whether the next step of its deletion is to hide it from new restores of its chain.
     pub fn needs_withdrawal(&self) -> bool {
@@ -120,6 +128,22 @@ impl Backups {
     /// Returns this cluster's latest claim on the prefix `url`.
     pub fn claim(&self, url: &str) -> Option<&ClaimRecord> {
         self.claims.iter().find(|claim| claim.url == url)
+    }
+
+    /// Returns the promotion of a standby, unless an operator has dismissed it.
+    pub fn open_promotion(&self) -> Option<&PromotionRecord> {
+        self.promotion.as_ref().filter(|promotion| !promotion.is_dismissed)
+    }
+
+    /// Returns whether a promotion at `point` of `chain` is later than the recorded one. Chain ids only grow.
+    pub fn is_new_promotion(&self, chain: u64, point: u64) -> bool {
+        self.promotion.as_ref().is_none_or(|known| (known.chain, known.point) < (chain, point))
+    }
+
+    /// Forgets why an expired backup could not be deleted.
+    pub fn clear_delete_error(&mut self) {
+        self.delete_error.clear();
+        self.is_deletion_forbidden = false;
     }
 
     /// Makes the continuous backup, if there is one, start a new chain.

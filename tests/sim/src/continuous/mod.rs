@@ -223,6 +223,11 @@ async fn run_phases(
             _ => Box::pin(compare_target(world, target, point)).await?,
         }
         Box::pin(users.check_target(&target.world, &target.client, scenario)).await?;
+        if scenario == Scenario::Promote && !plan.upgrade {
+            let is_reported = || controller_state(world).0.open_promotion().is_some();
+            wait_until(world, "the source's report of the promotion", is_reported).await?;
+            world.count("promotions_reported", 1);
+        }
         if scenario != Scenario::Cutover {
             Box::pin(end_backup(world, &rng)).await?;
         }

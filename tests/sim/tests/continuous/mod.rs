@@ -1,8 +1,10 @@
 //! Short runs with a continuous backup and a second cluster. The checks are in `src/continuous`.
 
+mod buckets;
 mod damage;
 mod following;
 mod handover;
+mod promotion;
 pub mod scripted;
 mod unattended;
 mod writers;
@@ -20,7 +22,11 @@ fn restore_to_a_time_gives_the_state_of_that_time() {
 #[test]
 fn promoted_standby_equals_its_point() {
     let flags = format!("--continuous promote --classes crash --with crash {SMALL}");
-    assert_seeds_reach(1..=2, &flags, &["promotions", "rows_restored_from_points", "target_faults"]);
+    assert_seeds_reach(
+        1..=2,
+        &flags,
+        &["promotions", "promotions_reported", "rows_restored_from_points", "target_faults"],
+    );
 }
 
 #[test]

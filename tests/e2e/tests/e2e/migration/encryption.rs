@@ -12,7 +12,9 @@ use flotilla_dump::Point;
 use flotilla_e2e::cluster::{Cluster, binary, eventually};
 use flotilla_e2e::migration_fixture::{BACKUP_KEY, TIMEOUT};
 use flotilla_e2e::rows::{assert_scan, make_rows, put_all, scan_all};
-use flotilla_objstore::{BACKUP_KEY_VAR, Credentials, Location, RequestOptions, Target, WriteMode};
+use flotilla_objstore::{
+    BACKUP_KEY_VAR, Credentials, Location, ObjstoreError, RequestOptions, Target, WriteMode,
+};
 
 /// Returns the files below `dir`, sorted.
 fn files(dir: &Path) -> Vec<PathBuf> {
@@ -180,5 +182,16 @@ async fn damage_in_a_continuous_backup_is_named_and_leaves_the_cluster_ready_for
     cluster.flotilla(&restore).await.expect(0, &[]);
     cluster.flotilla(&["get", "a"]).await.expect(0, &["in the base"]);
     cluster.flotilla(&["get", "b"]).await.expect(0, &["in an increment"]);
+
+    // A takeover needs no key of the previous writer, and leaves its points readable with that key.
+    restart_with_keys(&cluster, 1, &"7".repeat(64)).await;
+    let schedule = ["backup", "schedule", &url, "--continuous=1s", "--wait"];
+    cluster.flotilla(&schedule).await.expect(2, &["another key", "--take-over"]);
+    cluster.flotilla(&[&schedule[..], &["--take-over"]].concat()).await.expect(0, &[]);
+    assert!(matches!(target.read_claims().await, Err(ObjstoreError::Key(_))), "the old writer is refused");
+    let both = Credentials::default().with(BACKUP_KEY_VAR, &format!("{},{BACKUP_KEY}", "7".repeat(64)));
+    let target = Target::with_credentials(&location, &both, RequestOptions::default()).unwrap();
+    assert_eq!(Box::pin(target.find_point(Some(point.time_ms))).await.unwrap().0, base);
+    assert!(Box::pin(target.find_point(None)).await.unwrap().0.chain > base.chain);
     cluster.finish().await;
 }

@@ -233,7 +233,8 @@ async fn freeze_of_a_backup_shows_in_status_and_thaw_lifts_it_without_a_dump() {
         let args = ["backup", "start", &target, "--freeze-until", until, "--dump-bytes-per-second=500"];
         cluster.flotilla(&args).await.expect(0, &["started"]);
         wait_status(&cluster, "frozen", |status| status["freezes"][0]["groups"] == json!([1, 2])).await;
-        let expected = ["not healthy: groups 1, 2 have been frozen", until, "are paused", "migration thaw"];
+        let expected =
+            ["not healthy yet: groups 1, 2 have been frozen", until, "are paused", "migration thaw"];
         cluster.flotilla(&["status"]).await.expect(1, &expected);
         // The first freeze refuses a write at once, and the second when the write's time is up.
         let timeout = if until == "done" { TIMEOUT * 10 } else { Duration::from_secs(3) };

@@ -96,6 +96,6 @@ async fn only_its_writer_changes_a_backup_and_the_standby_keeps_its_data() {
     wait_for(&standby, "the standby refuses", |it| it["standby"].to_string().contains("another history"))
         .await;
     standby.flotilla(&["restore", "--promote"]).await.expect(1, &["another history", "--force"]);
-    standby.flotilla(&["restore", "--promote", "--force"]).await.expect(0, &[]);
+    standby.flotilla(&["restore", "--promote", "--force"]).await.expect(0, &["continues another history"]);
     standby.flotilla(&["get", "key"]).await.expect(0, &["new"]);
 }
