@@ -98,7 +98,7 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs) -> Result<()> {
             "warning: {name} is an incomplete export; missing shards: {shards}"
         ));
     }
-    import.print_summary(started.elapsed())
+    import.print_summary(started.elapsed(), lines.missing_shards().is_none())
 }
 
 /// Opens `path`, or stdin for `-`. If that is a regular file, checks all its lines.
@@ -202,13 +202,14 @@ impl Importer<'_> {
         }
     }
 
-    fn print_summary(&self, elapsed: Duration) -> Result<()> {
+    fn print_summary(&self, elapsed: Duration, is_complete: bool) -> Result<()> {
         let Totals { lines, bytes, expired } = self.totals();
         if self.global.json {
             let seconds = elapsed.as_secs_f64();
-            let summary =
-                json!({ "imported": lines, "expired": expired, "bytes": bytes, "seconds": seconds });
-            return output::json(&summary);
+            return output::json(&json!({
+                "imported": lines, "expired": expired, "bytes": bytes, "seconds": seconds,
+                "complete": is_complete,
+            }));
         }
         let skipped = match expired {
             0 => String::new(),

@@ -7,7 +7,7 @@ use super::connection::parse;
 use super::describe;
 use super::digest::{CLOCK_ERROR_MS, Digests};
 use super::reader::{Reader, on};
-use super::source::{KeyCount, Server, Source, key_counts};
+use super::source::{KeyCount, Server, Source};
 use crate::exit;
 use crate::progress::Progress;
 
@@ -91,7 +91,7 @@ fn check_listed(
 
 /// Returns whether the target already has a key of the source.
 pub async fn shares_a_key(source: &mut Source, target: &mut Reader) -> Result<bool> {
-    for database in databases_of(target, source).await? {
+    for database in source.covered_databases() {
         target.select(database).await?;
         let mut cursor = Some(0);
         while let Some(keys) = target.scan(&mut cursor).await? {
@@ -108,7 +108,7 @@ pub async fn other_keys(source: &mut Source, target: &mut Reader) -> Result<Othe
     let progress = Progress::count(None);
     progress.set_status("looking for keys that only the cluster has");
     let mut others = OtherKeys::default();
-    for database in databases_of(target, source).await? {
+    for database in source.covered_databases() {
         target.select(database).await?;
         let mut cursor = Some(0);
         while let Some(keys) = target.scan(&mut cursor).await? {
@@ -128,9 +128,4 @@ pub async fn other_keys(source: &mut Source, target: &mut Reader) -> Result<Othe
         }
     }
     Ok(others)
-}
-
-/// Returns the databases of the target that have keys, and that the copy of `source` covers.
-async fn databases_of(target: &mut Reader, source: &Source) -> Result<Vec<u8>> {
-    Ok(key_counts(&target.connection.info("keyspace").await?, source.only_database)?.into_keys().collect())
 }

@@ -46,8 +46,10 @@ pub async fn run(global: &GlobalArgs, url: &str, allow_other_keys: bool) -> Resu
     names.iter().for_each(|name| output::stderr_line(format_args!("{name} is only in the cluster")));
     let named =
         if other_keys > names.len() as u64 { format!("the first {}", names.len()) } else { "they".into() };
+    let scope =
+        access.database.map_or_else(|| "the cluster".to_owned(), |it| format!("the cluster's database {it}"));
     let difference =
-        format!("the cluster has {other_keys} other keys, which {address} lacks; {named} are named above");
+        format!("{scope} has {other_keys} other keys, which {address} lacks; {named} are named above");
     if other_keys > 0 && refuses_other_keys {
         return Err(exit::failure(format!(
             "{compared} keys were copied, but the two sides differ: {difference}. If an earlier import has \
@@ -68,9 +70,7 @@ pub async fn run(global: &GlobalArgs, url: &str, allow_other_keys: bool) -> Resu
     let elapsed = duration::format(started.elapsed());
     output::line(format_args!("imported {imported} keys from {primaries}{address} in {elapsed}"))?;
     match other_keys {
-        0 => output::line(format_args!(
-            "compared {compared} keys: all are equal; the cluster has 0 other keys"
-        )),
+        0 => output::line(format_args!("compared {compared} keys: all are equal; {scope} has 0 other keys")),
         _ => output::line(format_args!(
             "compared {compared} keys: all have arrived, but {difference}. Delete any that an earlier import \
              has left"

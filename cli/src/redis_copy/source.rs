@@ -37,7 +37,7 @@ pub struct KeyCount {
 pub struct Source {
     pub servers: Vec<Server>,
     /// The database that the URL names.
-    pub only_database: Option<i64>,
+    only_database: Option<i64>,
     /// For a Redis Cluster, the index of the server of each slot.
     owners: Option<Vec<usize>>,
 }
@@ -119,6 +119,13 @@ impl Source {
     pub fn total(&self) -> KeyCount {
         let counts = || self.servers.iter().flat_map(|server| server.databases.values());
         KeyCount { keys: counts().map(|it| it.keys).sum(), expiring: counts().map(|it| it.expiring).sum() }
+    }
+
+    /// Returns the databases of the cluster that are to equal the source's, whether or not they have keys.
+    pub fn covered_databases(&self) -> Vec<u8> {
+        (0..DATABASES)
+            .filter(|index| self.only_database.is_none_or(|only| only == i64::from(*index)))
+            .collect()
     }
 
     /// Returns those of `keys` that `database` does not have.
@@ -244,7 +251,7 @@ fn slot_owners(claims: &[Vec<RangeInclusive<usize>>]) -> Result<Vec<usize>> {
 }
 
 /// Parses `INFO keyspace`, and refuses what Flotilla cannot hold.
-pub fn key_counts(keyspace: &Info, only_database: Option<i64>) -> Result<KeyCounts> {
+fn key_counts(keyspace: &Info, only_database: Option<i64>) -> Result<KeyCounts> {
     // A proxy may list no database. Only a scan shows that it is empty.
     let first = u8::try_from(only_database.unwrap_or(0)).ok().filter(|index| *index < DATABASES);
     let mut counts: KeyCounts = first.map(|database| (database, KeyCount::default())).into_iter().collect();
