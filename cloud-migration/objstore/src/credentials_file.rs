@@ -22,8 +22,9 @@ pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, String>, String> {
     let mut profile: Option<String> = None;
     // The profile that has set each cloud's settings, and each of our own.
     let mut profiles: BTreeMap<&str, String> = BTreeMap::new();
+    let text = text.replace("\r\n", "\n");
     // Given the whole text, the parser would join a line without `=`, or with a final `\`, to the next.
-    for (line, number) in text.lines().map(str::trim).zip(1..) {
+    for (line, number) in text.split(['\r', '\n']).map(str::trim).zip(1..) {
         let at_line = |problem: &str| format!("line {number}: {problem}");
         let options = ParseOption { enabled_escape: false, ..ParseOption::default() };
         let parsed = Ini::load_from_str_opt(line, options).map_err(|_| at_line(MALFORMED))?;
@@ -86,7 +87,7 @@ mod tests {
     #[test]
     fn value_is_literal_apart_from_its_quotes_and_a_comment() {
         let secrets = ["a/b+c==", "a$HOME${b}", "a#b", "#a", "a;b:c", r"a\nb\\c", "it's", r#"{"a": "b\n"}"#];
-        let forms = ["A={}", "a = {}  # rotated", "export\tA={}\r\n", "  A={}\n  # B=1\n\n; C=1"];
+        let forms = ["# B=1\rA={}", "a = {}  # rotated", "export\tA={}\r\n", "  A={}\n  # B=1\n\n; C=1"];
         let read = |text: &str| parse(text).unwrap().into_iter().collect::<Vec<_>>();
         for secret in secrets {
             let quote = if secret.contains('\'') { '"' } else { '\'' };
