@@ -21,12 +21,13 @@ use super::{HostId, streaming};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The methods that are delivered frame by frame. All others are buffered and delivered like unary calls.
-const STREAMING_METHODS: [&str; 11] = [
+const STREAMING_METHODS: [&str; 12] = [
     "StreamAppends",
     "CheckLeaders",
     "InstallSnapshot",
     "CommandStream",
     "Changes",
+    "Watch",
     "GetShardsData",
     "WatchConfig",
     "WatchTopology",
