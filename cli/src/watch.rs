@@ -13,7 +13,7 @@ use flotilla_dump::escape;
 use futures::FutureExt;
 use serde_json::Map;
 
-use crate::data::argument_bytes;
+use crate::data::{argument_bytes, not_a_flag};
 use crate::output::{self, put_bytes};
 use crate::{GlobalArgs, connect, exit};
 
@@ -38,14 +38,14 @@ pub struct WatchArgs {
     #[arg(conflicts_with_all = ["exact_key", "start", "end"])]
     prefix: Option<OsString>,
     /// Watch only this key [default: none]
-    #[arg(long = "exact", value_name = "KEY", allow_negative_numbers = true)]
+    #[arg(long = "exact", value_name = "KEY", allow_hyphen_values = true, value_parser = not_a_flag())]
     #[arg(conflicts_with_all = ["start", "end"])]
     exact_key: Option<OsString>,
     /// Watch only keys from this one on [default: no bound]
-    #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true, value_parser = not_a_flag())]
     start: Option<OsString>,
     /// Watch only keys before this one [default: no bound]
-    #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true, value_parser = not_a_flag())]
     end: Option<OsString>,
     /// Print the existing keys first, unless there is a cursor. If changes are no longer available, print
     /// their shard's keys again instead of failing
