@@ -150,7 +150,7 @@ async fn requests_carry_the_callers_certificate_and_reach_only_the_node_that_the
 
     let impostor = Stub::start(Some(&root), Port::Client).await;
     let refused = call(&impostor.connect(&node)).await;
-    assert!(refused.contains("the server's certificate is invalid") && impostor.calls() == 0, "{refused}");
+    assert!(refused.contains("lacks an extended key usage") && impostor.calls() == 0, "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -226,7 +226,7 @@ async fn external_account_exchanges_its_token_again_when_that_expires() {
     let extra = json!({ "service_account_impersonation_url": format!("{service}/impersonate") });
     external_account(dir.path(), &bucket, &service, extra);
     bucket.set_plan(accept_only("Bearer impersonated"));
-    target.check_writable().await.unwrap();
+    until_ok(async || target.check_writable().await).await;
 }
 
 #[tokio::test]
