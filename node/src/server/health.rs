@@ -142,8 +142,8 @@ impl Health {
         routes
     }
 
-    /// Answers `/readyz` with the query string `query`. The route takes no credentials, so only a node without
-    /// access control gives the reason, which may name nodes, addresses and paths.
+    /// Answers `/readyz` with the query string `query`. The route takes no credentials, so only a node
+    /// without access control gives the reason, which may name nodes, addresses and paths.
     pub fn readyz(&self, caller: &Caller, query: Option<&str>) -> (StatusCode, String) {
         let node = &self.node;
         let check = query.unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("check="));

@@ -12,15 +12,13 @@ use tokio::process::{Child, Command};
 use super::{Connection, LeavingClients, file};
 use crate::OBSERVED_CLUSTER_LOCK;
 
-/// The check for Redis that HAProxy's manual gives.
+/// The usual check for Redis. It omits `QUIT`, whose reply the harness's proxy drops with the connection.
 const HAPROXY_CHECK: &str = r"
     option tcp-check
     tcp-check send PING\r\n
     tcp-check expect string +PONG
     tcp-check send info\ replication\r\n
     tcp-check expect string role:master
-    tcp-check send QUIT\r\n
-    tcp-check expect string +OK
 ";
 
 /// Starts HAProxy in front of `nodes`. Returns it and its address.
