@@ -32,11 +32,6 @@ use crate::error::ClientError;
 /// The duration of the first hold, and the longest that a leader grants. It doubles after each that lapses.
 const HOLD_TIME_MIN: Duration = Duration::from_millis(250);
 const HOLD_TIME_MAX: Duration = Duration::from_secs(1);
-/// The most passes under one hold. The first few may meet writes that were in progress when it began.
-const HELD_PASSES_MAX: u32 = 4;
-/// The bounds of the doubling pause between two holds.
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(256);
 /// How often a count is repeated because expired keys were removed while it ran.
 const EXPIRY_RETRIES_MAX: u32 = 2;
 
@@ -48,7 +43,8 @@ pub(super) struct Observed {
     shards: Vec<ShardVersions>,
     count: u64,
     next_deadline_ms: Option<u64>,
-    is_locked: bool,
+    /// The number of fetches that found a key of the range locked.
+    locked_fetches: usize,
     /// Each hold, and a shard by which its end is routed.
     holds: Vec<(ShardId, Holder)>,
 }
@@ -60,7 +56,7 @@ impl Observed {
         self.count += summary.count;
         let deadline_ms = Some(summary.next_deadline_ms).filter(|at_ms| *at_ms != 0);
         self.next_deadline_ms = self.next_deadline_ms.into_iter().chain(deadline_ms).min();
-        self.is_locked |= summary.is_locked;
+        self.locked_fetches += usize::from(summary.is_locked);
         self.holds.extend(summary.hold.map(|holder| (first_shard, holder)));
     }
 
@@ -71,8 +67,8 @@ impl Observed {
     /// Returns whether the pass needs no other. Even the shards of one group have different times.
     fn is_of_one_instant(&self) -> bool {
         let has_one_time = self.next_deadline_ms.is_none_or(|at_ms| at_ms > self.time_ms());
-        !self.is_locked
-            && (self.fetches == 1 && has_one_time || mutants::is_injected(Mutant::ScanSkipsValidation))
+        let is_one_read = self.fetches == 1 && has_one_time;
+        self.locked_fetches == 0 && (is_one_read || mutants::is_injected(Mutant::ScanSkipsValidation))
     }
 }
 
@@ -115,7 +111,8 @@ impl Scan {
         }
         let mut conflicts = Conflicts::new(&self.client, "the scan", limit);
         let mut previous: Option<Self> = None;
-        let mut hold_ms = 0;
+        // A pass waits for one lock after another, so among many transactions it is slow and bound to differ.
+        let mut hold_ms = if self.observed.locked_fetches > 1 { conflicts.next_hold_ms().await? } else { 0 };
         let page = loop {
             let earlier = previous.as_ref().unwrap_or(self);
             let as_of_ms = earlier.observed.time_ms();
@@ -254,7 +251,7 @@ async fn count(client: &Client, scans: &[Scan], exact_count_max: u32) -> Result<
 /// Returns whether no write has created or deleted a key between the passes over each range, or is about to.
 fn have_same_key_sets(earlier: &[Scan], later: &[Scan]) -> bool {
     let is_unchanged = |(earlier, later): (&Scan, &Scan)| {
-        let versions = later.versions_since(earlier).filter(|_| !later.observed.is_locked);
+        let versions = later.versions_since(earlier).filter(|_| later.observed.locked_fetches == 0);
         versions.is_some_and(|versions| versions.values().all(|(first, last)| first.key_set == last.key_set))
     };
     earlier.len() == later.len() && earlier.iter().zip(later).all(is_unchanged)
@@ -269,10 +266,9 @@ struct Conflicts {
     /// The time after which no pass begins.
     limit: Instant,
     holds: Vec<(ShardId, Holder)>,
-    /// When the current hold was requested, and the number of its passes.
-    held: Option<(Instant, u32)>,
+    /// When the current hold was requested.
+    held_since: Option<Instant>,
     hold_time: Duration,
-    pause: Duration,
 }
 
 impl Conflicts {
@@ -283,9 +279,8 @@ impl Conflicts {
             started: Instant::now(),
             limit,
             holds: Vec::new(),
-            held: None,
+            held_since: None,
             hold_time: HOLD_TIME_MIN,
-            pause: PAUSE_MIN,
         }
     }
 
@@ -295,25 +290,21 @@ impl Conflicts {
 
     /// Returns the `hold_ms` of the pass after a conflict, which is 0 if the current hold goes on.
     async fn next_hold_ms(&mut self) -> Result<u32, ClientError> {
-        if let Some((since, passes)) = self.held {
-            let held_for = since.elapsed().min(self.hold_time);
-            if held_for < self.hold_time && passes < HELD_PASSES_MAX {
-                self.held = Some((since, passes + 1));
+        if let Some(since) = self.held_since {
+            // The writes that had arrived before the hold still go ahead, and may take several passes.
+            if since.elapsed() < self.hold_time {
                 return Ok(0);
             }
             self.end_holds().await;
-            // The writers get at least half of the time.
-            let pause = held_for.max(self.pause);
+            // The writers get half of the time.
+            let pause = self.hold_time;
             if self.started.elapsed() >= self.client.timeout() || Instant::now() + pause >= self.limit {
                 return Err(self.error());
             }
             sleep(pause).await;
-            self.pause = PAUSE_MAX.min(self.pause * 2);
-            if held_for == self.hold_time {
-                self.hold_time = HOLD_TIME_MAX.min(self.hold_time * 2);
-            }
+            self.hold_time = HOLD_TIME_MAX.min(self.hold_time * 2);
         }
-        self.held = Some((Instant::now(), 1));
+        self.held_since = Some(Instant::now());
         Ok(u32::try_from(self.hold_time.as_millis()).unwrap_or(u32::MAX))
     }
 

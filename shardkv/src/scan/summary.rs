@@ -57,8 +57,11 @@ impl ShardKv {
         for &shard in query.shards.iter().filter(|shard| page.omitted_shards.binary_search(shard).is_err()) {
             let state = self.state(shard);
             // An intent writes the versions that it has reserved, which are below the counter.
-            let lock = self.served_txns(shard).and_then(|open| open.first_exclusive(&query.start));
+            let lock = self
+                .locks_for_read(shard, LockMode::Wait)
+                .and_then(|open| open.first_exclusive(&query.start));
             let is_locked = lock.is_some_and(|(key, _)| *key < query.end);
+            summary.is_locked |= is_locked;
             let removed_ms = state.removed_deadlines_ms.iter().copied().max().unwrap_or(0);
             summary.shards.push(ShardVersions {
                 shard: shard.get(),
@@ -89,7 +92,6 @@ impl ShardKv {
         }
         // Unlike a get, a count cannot precede a later intent, because it sees writes that may follow it.
         if lock.is_some() || validation.output() == ScanOutput::Versions {
-            page.summary = Some(ScanSummary { is_locked: lock.is_some(), ..ScanSummary::default() });
             return Ok(QueryResult::Page(page));
         }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_proto::kv_v1::{
-    Code, Consistency, Contender, Get, Holder, Reply, ReserveRequest, ScanPage, ScanValidation,
+    Code, Consistency, Contender, Get, Holder, Reply, ReserveRequest, ScanOutput, ScanPage, ScanValidation,
 };
 use flotilla_raft_store::Group;
 use flotilla_server::auth::Permission;
@@ -176,17 +176,23 @@ impl PageRead<'_> {
         let hold_ms = validation.hold_ms.min(HOLD_MS_MAX);
         let ends_at = Instant::now() + Duration::from_millis(hold_ms.into());
         let hold = Box::pin(self.hold(ScanValidation { hold_ms, ..validation })).await;
-        loop {
-            let mut result = Box::pin(self.read_as_of(validation.as_of_ms)).await;
-            match (result.as_mut().ok().and_then(|page| page.summary.as_mut()), hold) {
-                // Each read waits for one transaction, and the hold keeps new ones out.
-                (Some(summary), Some(_)) if summary.is_locked && Instant::now() < ends_at => continue,
-                (Some(summary), _) => summary.hold = hold,
-                (None, Some(holder)) => self.handler.end_hold(holder).await,
-                (None, None) => {}
-            }
-            return result;
+        let Some(holder) = hold else { return Box::pin(self.read_as_of(validation.as_of_ms)).await };
+        Box::pin(self.wait_for_transactions(ends_at)).await;
+        let mut result = Box::pin(self.read_as_of(validation.as_of_ms)).await;
+        match result.as_mut().ok().and_then(|page| page.summary.as_mut()) {
+            Some(summary) => summary.hold = hold,
+            None => self.handler.end_hold(holder).await,
         }
+        result
+    }
+
+    /// Waits until no key of a held range is locked. Each read waits for one transaction.
+    async fn wait_for_transactions(&self, until: Instant) {
+        let validation = Some(ScanValidation { output: ScanOutput::Versions.into(), ..Default::default() });
+        let scan = ScanQuery { validation, rows_max: 1, ..self.scan.clone() };
+        let versions = PageRead { scan: &scan, ..*self };
+        let is_locked = |page: ScanPage| page.summary.is_some_and(|summary| summary.is_locked);
+        while Instant::now() < until && versions.read().await.is_ok_and(is_locked) {}
     }
 
     /// Reserves the range for a new holder, so that no client can renew a hold or choose its age. It counts

@@ -167,7 +167,8 @@ fn scans_count_their_rows_and_watches_their_events() {
             let mut scan = client.scan(ScanRange::All, ScanOptions::default());
             while scan.next_page().await.expect("a page").is_some() {}
         };
-        assert_eq!(count(&world, scan).await, [(0, 0), (80, 20), (0, 1)]);
+        // A scan of one page reads the keys a second time, without their values.
+        assert_eq!(count(&world, scan).await, [(0, 1), (160, 31), (0, 2)]);
     });
 }
 

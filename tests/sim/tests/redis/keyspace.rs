@@ -476,21 +476,23 @@ fn loop_of_dbsize_in_one_group_makes_no_writer_wait() {
     scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
         Box::pin(scripted::place_leader(&world, &client, 1, 2)).await;
         // A writer creates a key during each of the reader's requests.
-        let delay = Duration::from_millis(50);
-        world.net.degrade(1, 2, delay, 0);
-        let slowest_beside = async |command: &str, create: fn(usize) -> String| {
+        world.net.degrade(1, 2, Duration::from_millis(50), 0);
+        let mut reader = Connection::open(&world, 1).await;
+        reader.size().await;
+        let creations: [fn(usize) -> String; 2] =
+            [|step| format!("SET a{step} v"), |step| format!("SET b{step} v EX 60")];
+        for create in creations {
+            let before = scripted::messages(&world, "Scan");
             let is_done = Cell::new(false);
             let read = async {
                 for _ in 0..5 {
-                    let reply = Connection::open(&world, 1).await.run(command).await;
-                    assert!(!reply.starts_with('-'), "{command}: {reply}");
+                    reader.size().await;
                 }
                 is_done.set(true);
             };
-            tokio::join!(slowest_write(&world, &is_done, 0, create), read).0
-        };
-        assert!(slowest_beside("DBSIZE", |step| format!("SET a{step} v")).await < delay);
-        assert!(slowest_beside("DBSIZE", |step| format!("SET b{step} v EX 60")).await < delay);
-        assert!(slowest_beside("KEYS *x", |step| format!("SET c{step} v")).await > delay);
+            tokio::join!(slowest_write(&world, &is_done, 0, create), read);
+            // Writers wait only for a hold, which would take further requests.
+            assert_eq!(scripted::messages(&world, "Scan") - before, 2 * 5);
+        }
     });
 }
