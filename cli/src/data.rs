@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use flotilla_client::{
     CasResult, Client, Expected, Scan, ScanOptions, ScanRange, ScannedKey, VersionedValue, WriteResult,
 };
@@ -19,11 +20,33 @@ use crate::output::{self, abbreviate, put_bytes};
 use crate::table::format_ranges;
 use crate::{connect, duration, exit};
 
+/// Returns the parser of an argument that may start with a hyphen, but must not be a misspelt flag.
+pub(crate) fn not_a_flag() -> impl TypedValueParser<Value = OsString> {
+    OsStringValueParser::new().try_map(|word| {
+        // Clap does not tell a parser whether its word has followed `--` or `=`.
+        let is_bare = || std::env::args_os().take_while(|other| other != "--").any(|other| other == word);
+        if looks_like_flag(&word.to_string_lossy()) && is_bare() {
+            return Err("it looks like a flag; correct its spelling, or if it is data, put `--` before the \
+                        arguments or write --FLAG=VALUE");
+        }
+        Ok(word)
+    })
+}
+
+/// Returns whether `word` has the form `-name`, `--name` or `--name=value`, and is not a number like `-inf`.
+fn looks_like_flag(word: &str) -> bool {
+    let name = word.split('=').next().unwrap_or_default().trim_start_matches('-');
+    word.starts_with('-')
+        && name.starts_with(char::is_alphabetic)
+        && name.chars().all(|it| it.is_alphanumeric() || it == '-' || it == '_')
+        && word.parse::<f64>().is_err()
+}
+
 /// The key argument of a command.
 #[derive(clap::Args, Debug)]
 pub struct KeyArgs {
-    /// Key: 1 to 4096 arbitrary bytes. If it starts with a hyphen, put `--` before it
-    #[arg(allow_negative_numbers = true)]
+    /// Key: 1 to 4096 arbitrary bytes. If it looks like a flag, put `--` before it
+    #[arg(allow_hyphen_values = true, value_parser = not_a_flag())]
     key: OsString,
 }
 
@@ -41,7 +64,7 @@ pub struct WriteKeyArgs {
 pub struct IdempotencyArgs {
     /// Name for this write, of up to 255 bytes. Repeating the command with the same name within 10 minutes
     /// prints the first result and writes nothing [default: none]
-    #[arg(long, value_name = "NAME", allow_negative_numbers = true)]
+    #[arg(long, value_name = "NAME", allow_hyphen_values = true, value_parser = not_a_flag())]
     idempotency_key: Option<OsString>,
 }
 
@@ -118,9 +141,8 @@ pub struct GetArgs {
 pub struct WriteArgs {
     #[command(flatten)]
     key: WriteKeyArgs,
-    /// Value: up to 8MiB; `-` reads it from stdin. If it starts with a hyphen and is not a number, put `--`
-    /// before it
-    #[arg(allow_negative_numbers = true)]
+    /// Value: up to 8MiB; `-` reads it from stdin. If it looks like a flag, put `--` before it
+    #[arg(allow_hyphen_values = true, value_parser = not_a_flag())]
     value: OsString,
 }
 
@@ -136,7 +158,8 @@ pub struct PutArgs {
     if_absent: bool,
     /// Compare and set: set the key only if its value is OLD; otherwise exit with 1. `-` reads OLD from stdin
     /// [default: no condition]
-    #[arg(long, value_name = "OLD", allow_negative_numbers = true, conflicts_with = "if_absent")]
+    #[arg(long, value_name = "OLD", allow_hyphen_values = true, value_parser = not_a_flag())]
+    #[arg(conflicts_with = "if_absent")]
     if_value: Option<OsString>,
     /// Time to live, such as 500ms, 10m or 30d [default: no expiry]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]

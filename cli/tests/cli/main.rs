@@ -206,6 +206,10 @@ fn misspelt_flag_is_never_data_but_negative_numbers_and_words_after_two_hyphens_
     for line in ["put -1 -2.5", "put -- -key --tll=5s", "put k v --if-value=-x", "put k v --if-value -3"] {
         assert_eq!(code(line), EXIT_UNREACHABLE, "{line}");
     }
+    for value in ["-----BEGIN KEY-----\nabc", "- item", "---\na: b", "-inf"] {
+        let command = ["put", "k", value, "--endpoints", CLOSED_ENDPOINT, "--timeout", "100ms"];
+        assert_eq!(run(&command).code, EXIT_UNREACHABLE, "{value}");
+    }
 }
 
 #[test]
@@ -217,8 +221,8 @@ fn import_reports_unreadable_file() {
     );
     assert_fails(
         &["export", "/", "--endpoints", CLOSED_ENDPOINT, "--timeout", "100ms"],
-        EXIT_UNREACHABLE,
-        &[CLOSED_ENDPOINT],
+        EXIT_USAGE,
+        &["not a regular file"],
     );
 }
 
