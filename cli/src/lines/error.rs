@@ -116,6 +116,9 @@ pub enum LineError {
          file"
     )]
     UnknownExport,
+    /// An export starts in the middle of another tool's table.
+    #[error("an export starts here; delete the lines above, or import them from a file of their own")]
+    ExportInTable,
     /// A spreadsheet has saved an export with Redis commands.
     #[error(
         "a spreadsheet has saved this export, so empty columns cannot be told from empty elements of a Redis \

@@ -56,11 +56,13 @@ fn is_header(row: &Row, next: Option<&Row>) -> bool {
     is_column_name(key) && (is_column_name(value) || (is_words(value) && is_above_id))
 }
 
-/// Returns whether `row` is a phrase without a value, or stands apart from the rest without one.
+/// Returns whether `row` has no value, and is a phrase or a capitalized word or stands apart from the rest.
 fn is_title(row: &Row, next: &Row) -> bool {
     let text = row.columns[0].trim();
     // Excel takes the separator from a line such as `sep=;`.
-    let stands_out = text.contains(' ') || text == "sep=" || next.number > row.number + 1;
+    let is_heading =
+        text.contains(' ') || text == "sep=" || (is_words(text) && text.starts_with(char::is_uppercase));
+    let stands_out = is_heading || next.number > row.number + 1;
     row.columns.len() > 1 && has_only_key(row) && !has_only_key(next) && stands_out
 }
 

@@ -123,7 +123,9 @@ impl LineReader {
         let columns: Vec<&str> = row.columns.iter().map(String::as_str).collect();
         let has_no_key = match columns.as_slice() {
             [text] => text.trim().is_empty() || self.parse_marker(text)?,
-            [text, rest @ ..] if self.is_resaved && rest.iter().all(|column| column.is_empty()) => {
+            [text, rest @ ..]
+                if matches!(self.source, Source::Table(_)) && rest.iter().all(|column| column.is_empty()) =>
+            {
                 self.parse_marker(text.trim_end())?
             }
             _ => columns.iter().all(|column| column.is_empty()),
@@ -142,8 +144,11 @@ impl LineReader {
 
     /// Handles the first or last line of an export, and returns whether `text` is one.
     fn parse_marker(&mut self, text: &str) -> Result<bool, LineError> {
-        // In the middle of another tool's table, the quotes of an export would be misread.
-        if text == HEADER && (self.is_resaved || matches!(self.source, Source::Lines(_))) {
+        if text == HEADER {
+            // The quotes and escapes of the export would be misread.
+            if matches!(self.source, Source::Table(_)) && !self.is_resaved {
+                return Err(LineError::ExportInTable);
+            }
             let was_in_export = std::mem::replace(&mut self.is_in_export, true);
             return if was_in_export { Err(LineError::Truncated) } else { Ok(true) };
         }
@@ -168,6 +173,9 @@ fn read_start(input: &mut impl BufRead) -> Result<Vec<u8>, LineError> {
     let mut bounded = input.take(LINE_BYTES_MAX as u64);
     loop {
         let length = bounded.read_until(b'\n', &mut start).map_err(LineError::io)?;
+        if bounded.limit() == 0 && !start.contains(&b'\r') {
+            return Err(LineError::LineTooLong);
+        }
         if length == 0 || !start[start.len() - length..].trim_ascii().is_empty() {
             return Ok(start);
         }

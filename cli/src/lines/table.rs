@@ -1,6 +1,6 @@
 //! [`Table`]: reads TSV and CSV with the quoting of RFC 4180, as spreadsheets and most libraries write them.
 //!
-//! The `csv` crate accepts any input: it drops a stray quote, and lets an unclosed one swallow the rest of
+//! The `csv` crate accepts any input: it drops a misplaced quote, and lets an unclosed one take the rest of
 //! the file. So each record is compared with the text that it was read from.
 
 use std::collections::VecDeque;

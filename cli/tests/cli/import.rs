@@ -1,6 +1,6 @@
 //! How `flotilla import` reads exports and the files of other tools.
 
-use std::io::Cursor;
+use std::io::{Cursor, Read};
 
 use flotilla_cli::lines::{
     Format, HEADER, LineError, LineReader, RedisCommand, Refusal, TRAILER, format_command, format_line,
@@ -95,6 +95,8 @@ fn ambiguous_and_malformed_lines_are_refused_with_their_number() {
         (b"id\temail\nada\tada@example.org\n", 1, LineError::HeaderRow),
         (b"user_id,Colour\n7,red\n", 1, LineError::HeaderRow),
         (b"Our users\t\na\t1\n", 1, LineError::Title),
+        (b"Values\t\na\t1\n", 1, LineError::Title),
+        (b"a\t1\n# flotilla export, format 1\t\n", 2, LineError::ExportInTable),
         (b"Users,\n,\na,1\n", 1, LineError::Title),
         (b"Exported,today\nkey,value\na,1\n", 1, LineError::Title),
         (b"Users\na,1\n", 1, LineError::OneColumn),
@@ -184,9 +186,10 @@ fn unusable_redis_url_is_refused() {
 
 #[test]
 fn endless_line_is_refused_after_a_bounded_read() {
-    for format in [Format::Auto, Format::Escaped] {
-        let first = LineReader::open(std::io::repeat(b'x'), format).and_then(|mut lines| lines.next_line());
-        assert_eq!(first, Err(Refusal { number: 1, error: LineError::LineTooLong }));
+    for (start, number) in [("", 1), ("\na\t\"\n", 2), ("# flotilla export, format 1\n", 2)] {
+        let input = start.as_bytes().chain(std::io::repeat(b'x'));
+        let first = LineReader::open(input, Format::Auto).and_then(|mut lines| lines.next_line());
+        assert_eq!(first, Err(Refusal { number, error: LineError::LineTooLong }));
     }
 }
 
