@@ -2,9 +2,11 @@
 
 use flotilla_cloud_migration::command::{BackupDeleted, Empty, Kind, ScheduleRefused};
 use flotilla_cloud_migration::{ClaimRecord, PromotionRecord};
-use flotilla_shardctrler::Code;
+use flotilla_shardctrler::api::Command;
+use flotilla_shardctrler::{Code, ShardCtrler};
 use flotilla_shardctrler_testkit::migration;
-use flotilla_types::cluster_version::{SECOND, THIRD};
+use flotilla_types::StateMachine;
+use flotilla_types::cluster_version::THIRD;
 
 use crate::backup_schedule::{Cluster, HOUR, MIDNIGHT, continuous, failure};
 
@@ -63,7 +65,11 @@ fn promoted(chain: u64, point: u64) -> Kind {
 
 #[test]
 fn promotion_outlives_its_schedule_and_only_a_later_one_follows_its_dismissal() {
-    assert_ne!(Cluster::at_version(SECOND, 1).try_apply(0, promoted(2, 5)).code(), Code::Ok);
+    let forbidden = Kind::BackupDeleted(BackupDeleted { is_forbidden: true, ..BackupDeleted::default() });
+    for kind in [promoted(2, 5), Kind::DismissPromotion(Empty {}), forbidden] {
+        let command = Command { request_id: 0, now_ms: 1, kind: Some(migration(0, 0, kind)) };
+        assert_eq!(ShardCtrler::required_version(&command), THIRD);
+    }
     let mut cluster = Cluster::at_version(THIRD, 1);
     let mut open_after = |kind| {
         cluster.apply(0, kind);

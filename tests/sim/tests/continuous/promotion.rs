@@ -90,6 +90,10 @@ async fn forced_promotion_applies_every_point_up_to_the_first_damaged_one() {
             }
         }
         standby.world.set_store_reachable(true);
+        if damaged == Some(".rows") {
+            // The request waits for a standby that fails, and a simulated request has only 30 seconds.
+            sleep(30 * SECOND).await;
+        }
         promote(&standby, true).await.unwrap();
         let found = standby.client.get("key").await.unwrap();
         assert_eq!(found.map(|it| it.value), Some(expected.into()), "with damage to {damaged:?}");
