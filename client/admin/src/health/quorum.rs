@@ -97,8 +97,12 @@ pub(super) fn is_electing(view: &ClusterView, group: &GroupView, statuses: &Stat
     };
     let voters = voters(group);
     let age_ms = group.no_quorum_ms.or(group.replicas.iter().map(|(_, it)| it.quorum_missing_ms).max());
-    age_ms.is_none_or(|age_ms| age_ms < ELECTION_MS_MAX)
-        && 2 * voters.iter().filter(can_vote).count() > voters.len()
+    let has_voters = match voters.len() {
+        // The controller's first replicas know no members until they have started.
+        0 => group.replicas.iter().any(|(_, replica)| replica.role != "stopped"),
+        count => 2 * voters.iter().filter(can_vote).count() > count,
+    };
+    has_voters && age_ms.is_none_or(|age_ms| age_ms < ELECTION_MS_MAX)
 }
 
 /// Returns the node and the member id of each voter. The Raft membership decides, because the registry is

@@ -70,6 +70,17 @@ fn joined_group_is_starting_until_it_serves_unless_its_replicas_fail() {
 }
 
 #[test]
+fn new_controller_that_knows_no_members_yet_is_electing() {
+    let mut view = ClusterView { config: None, registry: Default::default(), ..cluster(0) };
+    for id in 1..=3 {
+        let replica = replica(&mut view, id, 0);
+        *replica =
+            ReplicaStatus { member: replica.member, role: "starting".to_owned(), ..Default::default() };
+    }
+    expect_in_progress(&view, &[(Electing, "the controller")]);
+}
+
+#[test]
 fn nodes_that_start_together_get_a_moment_to_listen() {
     let worst = |uptime_ms| {
         let mut view = cluster(1);
