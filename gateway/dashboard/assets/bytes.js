@@ -33,6 +33,10 @@ export function toByteString(data) {
   return text;
 }
 
+export function toBase64(data) {
+  return btoa(toByteString(data));
+}
+
 export function fromByteString(text) {
   return new Uint8Array(text.length).map((_, index) => text.charCodeAt(index));
 }

@@ -1,16 +1,15 @@
 // The requests for one key. A key is named by its `database` and the bytes `key`.
 
 import { request, requestJson } from "./api.js";
-import { fieldBytes, percentEncode } from "./bytes.js";
-
-const pathOf = ({ database, key }) => `/api/databases/${database}/key?key=${percentEncode(key)}`;
+import { fieldBytes, percentEncode, toBase64 } from "./bytes.js";
 
 /**
  * Returns the key's `version`, `type`, whether it is `writable`, and `expiresAtMs` on the browser's clock or null. A
  * string has a `value`, and a collection a `length` and its first `elements`.
  */
-export async function readKey(name) {
-  const { version, type, writable, length, elements, ...rest } = await requestJson("GET", pathOf(name));
+export async function readKey({ database, key }) {
+  const path = `/api/databases/${database}/key?key=${percentEncode(key)}`;
+  const { version, type, writable, length, elements, ...rest } = await requestJson("GET", path);
   const value = elements ? null : fieldBytes(rest, "value");
   const expiresAtMs = rest.ttl_ms === null ? null : Date.now() + rest.ttl_ms;
   return { version, type, writable, expiresAtMs, value, length, elements };
@@ -28,6 +27,6 @@ export async function readStale({ key }) {
 }
 
 /** Applies `change`. It fails with status 412 if the key does not have the change's version. */
-export async function changeKey(name, change) {
-  await request("POST", pathOf(name), { json: change });
+export async function changeKey({ database, key }, change) {
+  await request("POST", `/api/databases/${database}/key`, { json: { key_base64: toBase64(key), change } });
 }

@@ -3,7 +3,7 @@
 // `shown` is a key's name together with the result of `readKey`. `onChange(name)` is called whenever that key may have
 // changed, which includes a conflict.
 
-import { decode, encode, isEqual, toByteString, visible } from "./bytes.js";
+import { decode, encode, isEqual, toBase64, visible } from "./bytes.js";
 import { confirmAction, textField } from "./dialog.js";
 import { h } from "./dom.js";
 import { bytes, duration, plural, sentence } from "./format.js";
@@ -13,8 +13,6 @@ import { valueField } from "./value-field.js";
 const TTL_EXAMPLES = "Seconds, or a duration such as 90s, 1h30m or 7d";
 /** How much of another writer's value a conflict shows. */
 const CURRENT_BYTES_MAX = 64 * 1024;
-
-const base64 = (data) => btoa(toByteString(data));
 
 function heading({ database, key }) {
   const note = database !== 0 && h("span", { class: "muted" }, ` in database ${database}`);
@@ -59,7 +57,7 @@ export function newKey(database, prefix, onChange) {
   const editor = valueField(new Uint8Array());
   const run = async (values) => {
     const value = await editor.read(values);
-    const change = { op: "create", value_base64: base64(value), ttl: values.ttl.trim() || null };
+    const change = { op: "create", value_base64: toBase64(value), ttl: values.ttl.trim() || null };
     await send({ database, key: encode(values.key) }, change, value);
     return "The key is created.";
   };
@@ -83,7 +81,7 @@ export function editKey(shown, onChange) {
   const saveOver = (version) => async (values) => {
     const value = await editor.read(values);
     try {
-      await send(shown, { op: "edit", version, value_base64: base64(value) }, value);
+      await send(shown, { op: "edit", version, value_base64: toBase64(value) }, value);
     } catch (error) {
       const { current } = error;
       if (!current?.value) throw error;

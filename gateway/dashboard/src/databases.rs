@@ -1,5 +1,5 @@
-//! The key browser's routes. Unlike `/v1`, they reach every Redis database and every type, take the key in the
-//! query, where a browser does not rewrite `.` and `..`, and can replace a value without moving its expiry.
+//! The key browser's routes. Unlike `/v1`, they reach every Redis database and every type, keep the key out of
+//! the path, where a browser rewrites `.` and `..`, and can replace a value without moving its expiry.
 
 use std::sync::Arc;
 
@@ -29,10 +29,17 @@ use crate::Dashboard;
 /// How much of one element of a collection is shown. The page marks the cut.
 const ELEMENT_BYTES_MAX: usize = 2048;
 const ELEMENT_PARTS_MAX: usize = 41;
-/// It fits the largest value in base64.
+/// It fits the largest key and value in base64.
 const BODY_BYTES_MAX: usize = VALUE_BYTES_MAX / 2 * 3;
 /// How often an edit reads the key's expiry time again, while keep-alives move it.
 const EDIT_ATTEMPTS_MAX: usize = 8;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ChangeRequest {
+    key_base64: String,
+    change: Change,
+}
 
 /// A change of one key. Versions are text, because JavaScript would round a large number. A `ttl` is in the
 /// syntax of `flotilla put --ttl`.
@@ -87,7 +94,7 @@ pub async fn read(
     Ok(([(CONTENT_TYPE, "application/json")], call.quota.track(body.to_string().into())).into_response())
 }
 
-/// Applies a [`Change`] to the query's `key`. Responds with 412, and changes nothing, if the key has another
+/// Applies the body's [`Change`] to its key. Responds with 412, and changes nothing, if the key has another
 /// version than the given one, or if it exists and was to be created.
 pub async fn change(
     State(dashboard): State<Arc<Dashboard>>,
@@ -95,14 +102,17 @@ pub async fn change(
     parts: Parts,
     body: Body,
 ) -> Result<StatusCode, ApiError> {
-    let (call, name) = key_in_query(parts)?;
-    let key = readable_key(&call, parse_database(&database)?, &name)?;
-    call.caller.check_key(Permission::Write, &key).map_err(Error::from)?;
+    let database = parse_database(&database)?;
+    let call = Call::from_extensions(&parts.extensions)?;
     let declared = body.size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
     let _memory = call.acquire_request_memory(declared.unwrap_or(usize::MAX).min(BODY_BYTES_MAX)).await?;
     let incomplete = |_| invalid(format!("the body is incomplete, or exceeds {BODY_BYTES_MAX} bytes"));
-    let change = serde_json::from_slice(&to_bytes(body, BODY_BYTES_MAX).await.map_err(incomplete)?)
-        .map_err(|error| invalid(format!("the body is not a change of a key: {:.300}", error.to_string())))?;
+    let ChangeRequest { key_base64, change } = serde_json::from_slice(
+        &to_bytes(body, BODY_BYTES_MAX).await.map_err(incomplete)?,
+    )
+    .map_err(|error| invalid(format!("the body is not a change of a key: {:.300}", error.to_string())))?;
+    let key = readable_key(&call, database, &decode(&key_base64)?)?;
+    call.caller.check_key(Permission::Write, &key).map_err(Error::from)?;
     if Box::pin(apply(&dashboard, &call, key, change)).await? {
         return Ok(StatusCode::NO_CONTENT);
     }
@@ -172,8 +182,6 @@ async fn write_if(
     let compares = vec![Compare { key: key.clone(), condition: Some(condition) }];
     let txn = Txn { compares, then_ops: vec![Op { kind: Some(write) }], ..Txn::default() };
     let op = Op { kind: Some(Kind::Txn(txn)) };
-    // The caller may have lost its role while it sent the body.
-    call.caller.check_op(&op)?;
     let reply = Box::pin(dashboard.gateway.execute(call, op, String::new(), Memory::Required)).await?;
     Ok(reply.code() == Code::Ok)
 }
@@ -218,7 +226,7 @@ fn invalid(message: impl Into<String>) -> Error {
 }
 
 fn decode(base64: &str) -> Result<Bytes, Error> {
-    STANDARD.decode(base64).map(Bytes::from).map_err(|_| invalid("value_base64 is not base64"))
+    STANDARD.decode(base64).map(Bytes::from).map_err(|_| invalid("the key or the value is not base64"))
 }
 
 fn parse_version(text: &str) -> Result<u64, Error> {

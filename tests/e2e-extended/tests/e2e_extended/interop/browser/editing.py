@@ -7,7 +7,7 @@ import redis
 from harness import button, confirm, expect, wait_until
 
 MARKUP = "`<img id=injected src=x>`"
-CHANGES = "**/api/databases/*/key?*"
+CHANGES = "**/api/databases/*/key"
 
 
 def store(database=0):

@@ -1,5 +1,6 @@
 """Signs in to a secure cluster with a wrong token, as a user, as an admin and with a client certificate."""
 
+import base64
 import re
 
 from harness import DIR, URLS, button, chromium, confirm, dashboard, expect, flotilla, go_to, total
@@ -47,11 +48,11 @@ def user_sees_status_and_own_keys(page, token):
     expect(page.locator("#value pre")).to_have_text("apples")
     expect(page.get_by_role("alert")).to_have_count(0)
     expect(button(page, "Edit…")).to_have_count(0)
-    key = f"{URLS[1]}/api/databases/0/key?key="
-    version = page.request.get(f"{key}shop/cart", headers=headers).json()["version"]
-    delete = {"op": "delete", "version": version}
-    assert page.request.post(f"{key}shop/cart", headers=headers, data=delete).status == 403
-    assert page.request.get(f"{key}other", headers=headers).status == 403
+    key = f"{URLS[1]}/api/databases/0/key"
+    version = page.request.get(f"{key}?key=shop/cart", headers=headers).json()["version"]
+    delete = {"key_base64": base64.b64encode(b"shop/cart").decode(), "change": {"op": "delete", "version": version}}
+    assert page.request.post(key, headers=headers, data=delete).status == 403
+    assert page.request.get(f"{key}?key=other", headers=headers).status == 403
     button(page, "New…").click()
     page.get_by_role("textbox", name="Value").fill("pears")
     button(page, "Create").click()
