@@ -60,7 +60,7 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(20);
 pub enum Growth {
     /// It has not used up its allowance.
     Allowed,
-    /// It has, but [`Group::reclaim_space`] is about to renew that by a compaction, and has the space for it.
+    /// It has, but [`Group::reclaim_space`] is about to renew that by a compaction.
     AfterCompaction,
     /// It has, and only deletes or more free space will help.
     Refused,
@@ -94,11 +94,20 @@ pub(crate) struct DeadDataEstimator {
     stored_when_full: Option<u64>,
     /// When a failed compaction stopped the replica, unless one has succeeded since.
     stopped_at: Option<Instant>,
+    /// Since when compactions have failed without finishing a slice, while a disk of the group is full.
+    failing_since: Option<Instant>,
 }
 
 impl DeadDataEstimator {
     pub fn new(live: u64) -> Self {
-        Self { ratio: 1.0, overhead_bytes: 0, live_bytes_max: live, stored_when_full: None, stopped_at: None }
+        Self {
+            ratio: 1.0,
+            overhead_bytes: 0,
+            live_bytes_max: live,
+            stored_when_full: None,
+            stopped_at: None,
+            failing_since: None,
+        }
     }
 
     /// Returns how much more must be deleted for a compaction on a full disk.
@@ -180,9 +189,13 @@ impl<M: StateMachine> Group<M> {
         if self.inner.dead_data.lock().growth_bytes(stored) < self.growth_bytes_max() {
             return Growth::Allowed;
         }
-        let needed = self.slice_needs_bytes(stored - dead).max(self.flush_bytes());
-        let fits = self.store().space().report().is_none_or(|it| needed <= it.free_bytes + it.ballast_bytes);
-        if fits && self.has_dead_growth(stored, dead) { Growth::AfterCompaction } else { Growth::Refused }
+        // The free space would not tell whether a compaction fits, because one may be using it.
+        let failing_since = self.inner.dead_data.lock().failing_since;
+        let can_compact = failing_since.is_none_or(|since| since.elapsed() < TRANSIENT_PRESSURE);
+        match can_compact && self.has_dead_growth(stored, dead) {
+            true => Growth::AfterCompaction,
+            false => Growth::Refused,
+        }
     }
 
     fn growth_bytes_max(&self) -> u64 {
@@ -248,7 +261,9 @@ impl<M: StateMachine> Group<M> {
     /// Returns whether a disk of the group is full, and dead data takes half of the allowance for growth.
     fn has_dead_growth(&self, stored: u64, dead: u64) -> bool {
         if self.node_under_disk_pressure(DiskPressure::Full).is_none() {
-            self.inner.dead_data.lock().stored_when_full = None;
+            let mut estimator = self.inner.dead_data.lock();
+            estimator.stored_when_full = None;
+            estimator.failing_since = None;
             return false;
         }
         let growth = self.inner.dead_data.lock().growth_bytes(stored);
@@ -276,7 +291,11 @@ impl<M: StateMachine> Group<M> {
     /// - [`StoreError::Io`] or [`StoreError::Corrupt`] if the compaction or a snapshot fails. If the
     ///   database has run out of space earlier, the replica stops too, and can be compacted once reopened.
     pub async fn compact(&self) -> Result<(), StoreError> {
-        self.run_until_stopped(|group| async move { group.compact_slices().await }).await
+        let result = self.run_until_stopped(|group| async move { group.compact_slices().await }).await;
+        if result.is_err() {
+            self.inner.dead_data.lock().failing_since.get_or_insert_with(Instant::now);
+        }
+        result
     }
 
     async fn compact_slices(&self) -> Result<(), StoreError> {
@@ -305,6 +324,7 @@ impl<M: StateMachine> Group<M> {
             // Holding the database would keep the installation of a snapshot from deleting it.
             drop(db);
             next = compacted.await.map_err(|error| self.on_compaction_failed(error, needed_bytes))?;
+            self.inner.dead_data.lock().failing_since = None;
             self.rebuild_snapshot()?;
         }
         let (stored, _) = self.stored_and_dead_bytes();

@@ -269,8 +269,11 @@ mod root {
 
     #[tokio::test]
     async fn keys_that_fill_most_of_a_disk_get_a_ttl_and_writes_resume_once_they_expire() {
-        // With the default watermarks, the free space is less than the data, so no compaction of all fits.
-        let cluster = Cluster::single_node().start().await;
+        // These are the defaults for this disk. The data exceeds the free space, so no copy of it fits.
+        let builder = Cluster::single_node()
+            .setting("disk_reserve_bytes", 20 * MIB)
+            .setting("disk_free_bytes_min", 40 * MIB);
+        let cluster = builder.start().await;
         let _disk = move_to_small_disk(&cluster, 160 * MIB).await;
         let client = cluster.client_with_timeout(WAIT_TIMEOUT).await;
         cluster.join(&client, &[(1, &[1])]).await;
