@@ -317,6 +317,7 @@ impl<M: StateMachine> Group<M> {
             (false, _) => Duration::from_millis(self.inner.peers.timings.election_ms_min),
         };
         let membership = self.raft().server_metrics().borrow_watched().membership_config.clone();
+        self.inner.peers.clocks.forget_samples_if_slept(self.inner.store.suspended_ms());
         let others = membership.nodes().filter(|(member, _)| **member != self.id().member);
         others
             .map(|(&member, peer)| {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use flotilla_proto::kv_v1::command::Write;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Holder, IdempotencyKey, Op, Reply, WriteId};
-use flotilla_raft_store::Group;
+use flotilla_raft_store::{DiskPressure, Group};
 use flotilla_resources::memory::Share;
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::{Operation, Outcome};
@@ -173,7 +173,9 @@ impl CommandHandler {
 
     /// Records the final reply to a command, which was ready at `now`.
     pub(super) fn record_command(&self, routed: &RoutedCommand, reply: &Reply, now: Instant) {
-        if !reply.is_outcome() && routed.is_write() {
+        // A full disk is reported by itself, with other advice.
+        let is_disk_full = || routed.group.node_under_disk_pressure(DiskPressure::Full).is_some();
+        if !reply.is_outcome() && routed.is_write() && !is_disk_full() {
             self.context.refused_writes.record(routed.gid(), reply, now);
         }
         if let Some(operation) = Operation::of(&routed.op) {
