@@ -67,8 +67,7 @@ impl Observed {
     /// Returns whether the pass needs no other. Even the shards of one group have different times.
     fn is_of_one_instant(&self) -> bool {
         let has_one_time = self.next_deadline_ms.is_none_or(|at_ms| at_ms > self.time_ms());
-        let is_one_read = self.fetches == 1 && has_one_time;
-        self.locked_fetches == 0 && (is_one_read || mutants::is_injected(Mutant::ScanSkipsValidation))
+        self.fetches == 1 && self.locked_fetches == 0 && has_one_time
     }
 }
 
@@ -106,7 +105,9 @@ impl Scan {
 
     async fn repeat_until_unchanged(&mut self, limit: Instant) -> Result<bool, ClientError> {
         let has_values = self.page.iter().all(|row| row.omitted_bytes == 0);
-        if has_values && self.observed.is_of_one_instant() {
+        if has_values && self.observed.is_of_one_instant()
+            || mutants::is_injected(Mutant::ScanSkipsValidation)
+        {
             return Ok(true);
         }
         let mut conflicts = Conflicts::new(&self.client, "the scan", limit);
@@ -210,7 +211,7 @@ impl Client {
 async fn count(client: &Client, scans: &[Scan], exact_count_max: u32) -> Result<u64, ClientError> {
     let limit = client.limit(client.deadline());
     let mut conflicts = Conflicts::new(client, "the count", limit);
-    let mut counts = matches!(scans, [scan] if scan.sources.len() == 1 || mutants::is_injected(Mutant::ScanSkipsValidation));
+    let mut counts = matches!(scans, [scan] if scan.sources.len() == 1);
     let mut earlier: Vec<Scan> = Vec::new();
     let mut hold_ms = 0;
     let mut expiry_retries = 0;

@@ -3,10 +3,14 @@
 //! Some accounts get a TTL that outlasts the run. Some transactions also write a *lease*, which is a key with
 //! a short TTL that may pass while the key is locked.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
 use bytes::Bytes;
 use flotilla_checker::history::Action;
 use flotilla_checker::txn::{ACCOUNT_PREFIX, ACCOUNTS, LEASE_PREFIX, OPENING_BALANCE, account_keys, balance};
 use flotilla_env::Rng;
+use tokio::time::sleep;
 
 use super::client::TxnClient;
 use crate::keys::KeyRange;
@@ -15,6 +19,9 @@ use crate::txn_request::KeyAction;
 
 const LEASES: u64 = 3;
 const LEASE_TTL_MS: std::ops::Range<u64> = 10..600;
+/// The most scans and counts during one transaction, and the pause before each.
+const AUDITS_MAX: usize = 12;
+const AUDIT_PAUSE: std::ops::Range<Duration> = Duration::ZERO..Duration::from_millis(10);
 
 /// Returns both keys of every account.
 pub(super) fn all_keys() -> Vec<String> {
@@ -48,14 +55,21 @@ pub(super) async fn run_one(client: &TxnClient, rng: &Rng) -> bool {
             let lease = || if rng.permille(300) { write_lease(client, rng) } else { Vec::new() };
             client.one_shot(&keys, &seen, [then, lease()].concat(), lease()).await.is_some()
         }
-        40..58 => client.closure(&keys, &decide).await,
-        58..62 if client.speaks_redis() => {
+        40..54 => client.closure(&keys, &decide).await,
+        54..58 if client.speaks_redis() => {
             client.check_listing(ACCOUNT_PREFIX, names_each_account_once).await
         }
-        58..69 => client.read(&all_keys()).await.is_some(),
-        69..72 => client.closure(&all_keys(), &|_| Vec::new()).await,
-        72..77 => client.scan(accounts_range()).await,
-        77..79 => client.check_count(accounts_range(), ACCOUNTS as u64).await,
+        54..65 => client.read(&all_keys()).await.is_some(),
+        65..68 => client.closure(&all_keys(), &|_| Vec::new()).await,
+        68..79 => {
+            let is_done = AtomicBool::new(false);
+            let write = async {
+                let is_acknowledged = Box::pin(client.closure(&keys, &decide)).await;
+                is_done.store(true, Ordering::Relaxed);
+                is_acknowledged
+            };
+            tokio::join!(write, Box::pin(audit_until(client, rng, &is_done))).0
+        }
         79..85 => client.read(&keys).await.is_some(),
         85..94 => {
             let then = [write_lease(client, rng), vec![(keys[0].clone(), Action::Get)]].concat();
@@ -63,6 +77,17 @@ pub(super) async fn run_one(client: &TxnClient, rng: &Rng) -> bool {
         }
         94..97 => client.plain(&lease_key(rng), Action::Get).await,
         _ => client.plain(&keys[0], Action::Get).await,
+    }
+}
+
+/// Scans or counts the accounts again and again, so that some of those reads meet each step of a commit.
+async fn audit_until(client: &TxnClient, rng: &Rng, is_done: &AtomicBool) {
+    for _ in (0..AUDITS_MAX).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+        sleep(rng.duration(AUDIT_PAUSE)).await;
+        match rng.permille(700) {
+            true => client.scan(accounts_range()).await,
+            false => client.check_count(accounts_range(), ACCOUNTS as u64).await,
+        };
     }
 }
 

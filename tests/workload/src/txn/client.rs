@@ -145,7 +145,7 @@ impl TxnClient {
             push_step(&mut steps, read.key.clone(), &Action::Get, reply(read).as_ref());
         }
         let timestamps = (first.called_ns, first.returned_ns.unwrap_or(first.called_ns));
-        self.record(self.client_id, TxnKind::Scan, 0, steps, timestamps, TxnOutcome::Committed);
+        self.record(self.context.new_client_id(), TxnKind::Scan, 0, steps, timestamps, TxnOutcome::Committed);
         true
     }
 
@@ -159,7 +159,14 @@ impl TxnClient {
         if self.options.marks_transactions && count == 0 {
             let absent = |key: String| Step { key: key.into(), access: Access::Read(None), version: None };
             let steps = range.names.into_iter().map(absent).collect();
-            self.record(self.client_id, TxnKind::Scan, 0, steps, (called_ns, at_ns), TxnOutcome::Committed);
+            self.record(
+                self.context.new_client_id(),
+                TxnKind::Scan,
+                0,
+                steps,
+                (called_ns, at_ns),
+                TxnOutcome::Committed,
+            );
         } else if self.options.marks_transactions && count != expected {
             let message = format!("a count found {count} keys under {}, which has {expected}", range.prefix);
             let violation = Violation { at_ns, check: "bank".to_owned(), message, key: None };
