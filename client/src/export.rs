@@ -96,8 +96,12 @@ impl Export {
         Box::pin(async move {
             let requested = prefix.clone();
             let call = LeaderCall::write_with("the export", move |node, attempt| {
-                let call = node.call(BeginRequest { gid: attempt.gid, prefix: requested.clone() });
-                let refused = |refusal| BeginResponse { refusal: Some(refusal), ..BeginResponse::default() };
+                let gid = attempt.gid;
+                let call = node.call(BeginRequest { gid, prefix: requested.clone() });
+                let refused = move |refusal: Reply| BeginResponse {
+                    refusal: Some(Reply { gid, ..refusal }),
+                    ..BeginResponse::default()
+                };
                 Box::pin(async move { call.await.or_else(|status| needs_upgrade(status).map(refused)) })
             });
             let classify = |response: BeginResponse| match response.refusal {

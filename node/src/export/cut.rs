@@ -159,7 +159,9 @@ impl Attempt {
         self.find_groups().await?;
         let started = Instant::now();
         let taken = self.round(Step::Checkpoint, ROUND_TIMEOUT).await?;
-        let confirmed = self.round(Step::Read, ROUND_TIMEOUT).await?;
+        // The checkpoint of a group that has all shards is of one instant by itself.
+        let is_single = self.groups.len() == 1;
+        let confirmed = if is_single { taken.clone() } else { self.round(Step::Read, ROUND_TIMEOUT).await? };
         if let Ok(checkpoints) = self.validate(&taken, &confirmed) {
             return Ok(checkpoints);
         }
