@@ -175,7 +175,9 @@ const fn sim_flags(bug: Mutant) -> &'static str {
         Mutant::CutIgnoresIntents => {
             txn_flags!("--continuous restore --classes network --with network --failpoints slow_txn_step")
         }
-        Mutant::LooseExport => txn_flags!("--migrates false --exports true --classes network --with network"),
+        Mutant::LooseExport => {
+            txn_flags!("--migrates false --exports true --no-faults --admins 0 --failpoints slow_txn_step")
+        }
         Mutant::ChainIgnoresGap | Mutant::PointBelowBase | Mutant::LastBaseDeleted => {
             chain_flags!("restore --classes store --with store")
         }

@@ -47,13 +47,14 @@ impl NodeFaults {
     }
 }
 
-/// Returns whether the plan has this check. No group may be frozen, and each must be able to spare any node.
+/// Returns whether the plan has this check. No group may be frozen or exported, and each must be able to
+/// spare any node.
 pub(crate) fn is_enabled(plan: &SimPlan) -> bool {
     let [.., replica_change_weight] = plan.admin_weights;
     let changes_replicas = plan.resize || (plan.admins > 0 && replica_change_weight > 0);
     let loses_data = plan.fake_fsync
         || [FaultClass::Wipe, FaultClass::Corruption].iter().any(|it| plan.classes.contains(it));
-    plan.partial_failure && !plan.migrates && !changes_replicas && !loses_data
+    plan.partial_failure && !plan.migrates && !plan.exports && !changes_replicas && !loses_data
 }
 
 /// Runs the nemesis until `deadline`, heals all nodes but one, and requires the healed ones to serve.

@@ -91,8 +91,10 @@ fn exports_match_the_history_under_faults_and_moves() {
 #[test]
 fn loose_export_is_detected() {
     let is_detected = |seed| {
-        let flags = "--migrates false --classes network --with network --mutant loose-export";
-        let summary = crate::run_seed(&format!("--seed {seed} {SEEDS} {flags}"));
+        let flags = "--exports true --shards 6 --txn-clients 6 --clients 1 --watchers 0 --admins 0 \
+                     --faults-ms 3000 --partial-failure false --migrates false --no-faults \
+                     --failpoints slow_txn_step --mutant loose-export";
+        let summary = crate::run_seed(&format!("--seed {seed} {flags}"));
         summary.violations.iter().any(|(checker, _)| checker == "bank")
     };
     assert!((1..=8).any(is_detected), "no seed detected the mutant");
