@@ -227,6 +227,11 @@ impl DiskSpace {
         self.pressure_since.lock().elapsed()
     }
 
+    /// Returns when the pressure last changed.
+    pub(crate) fn pressure_since(&self) -> Instant {
+        *self.pressure_since.lock()
+    }
+
     /// Returns a watch channel of [`DiskSpace::pressure`].
     pub fn watch(&self) -> watch::Receiver<DiskPressure> {
         self.pressure.subscribe()

@@ -90,12 +90,12 @@ pub(crate) struct DeadDataEstimator {
     overhead_bytes: u64,
     /// The highest live size since the last compaction.
     live_bytes_max: u64,
-    /// The size of the database when a disk of the group was found full, while one is.
-    stored_when_full: Option<u64>,
+    /// The size of the database when a disk of the group was found full, and that time, while one is.
+    stored_when_full: Option<(u64, Instant)>,
     /// When a failed compaction stopped the replica, unless one has succeeded since.
     stopped_at: Option<Instant>,
-    /// Since when compactions have failed without finishing a slice, while a disk of the group is full.
-    failing_since: Option<Instant>,
+    /// When compactions have first and last failed since one finished a slice, while a disk is full.
+    failures: Option<(Instant, Instant)>,
 }
 
 impl DeadDataEstimator {
@@ -106,7 +106,7 @@ impl DeadDataEstimator {
             live_bytes_max: live,
             stored_when_full: None,
             stopped_at: None,
-            failing_since: None,
+            failures: None,
         }
     }
 
@@ -144,9 +144,11 @@ impl DeadDataEstimator {
         excess - self.overhead_bytes
     }
 
-    /// Returns by how much the database has grown since the first call on a full disk.
-    fn growth_bytes(&mut self, stored: u64) -> u64 {
-        stored.saturating_sub(*self.stored_when_full.get_or_insert(stored))
+    /// Returns by how much the database has grown since the first call on a full disk. It starts again if
+    /// this node's pressure has changed later, at `pressure_since`: it may have taken data until then.
+    fn growth_bytes(&mut self, stored: u64, pressure_since: Instant) -> u64 {
+        self.stored_when_full.take_if(|(_, at)| *at < pressure_since);
+        stored.saturating_sub(self.stored_when_full.get_or_insert_with(|| (stored, Instant::now())).0)
     }
 }
 
@@ -186,16 +188,21 @@ impl<M: StateMachine> Group<M> {
     pub fn growth_on_full_disk(&self) -> Growth {
         // One measurement decides, because a compaction may end at any time.
         let (stored, dead) = self.stored_and_dead_bytes();
-        if self.inner.dead_data.lock().growth_bytes(stored) < self.growth_bytes_max() {
+        if self.growth_bytes(stored) < self.growth_bytes_max() {
             return Growth::Allowed;
         }
         // The free space would not tell whether a compaction fits, because one may be using it.
-        let failing_since = self.inner.dead_data.lock().failing_since;
-        let can_compact = failing_since.is_none_or(|since| since.elapsed() < TRANSIENT_PRESSURE);
+        let failures = self.inner.dead_data.lock().failures;
+        let can_compact = failures.is_none_or(|(first, last)| last - first < TRANSIENT_PRESSURE);
         match can_compact && self.has_dead_growth(stored, dead) {
             true => Growth::AfterCompaction,
             false => Growth::Refused,
         }
+    }
+
+    fn growth_bytes(&self, stored: u64) -> u64 {
+        let pressure_since = self.store().space().pressure_since();
+        self.inner.dead_data.lock().growth_bytes(stored, pressure_since)
     }
 
     fn growth_bytes_max(&self) -> u64 {
@@ -263,10 +270,10 @@ impl<M: StateMachine> Group<M> {
         if self.node_under_disk_pressure(DiskPressure::Full).is_none() {
             let mut estimator = self.inner.dead_data.lock();
             estimator.stored_when_full = None;
-            estimator.failing_since = None;
+            estimator.failures = None;
             return false;
         }
-        let growth = self.inner.dead_data.lock().growth_bytes(stored);
+        let growth = self.growth_bytes(stored);
         growth.min(dead) > self.growth_bytes_max() / 2
     }
 
@@ -293,7 +300,8 @@ impl<M: StateMachine> Group<M> {
     pub async fn compact(&self) -> Result<(), StoreError> {
         let result = self.run_until_stopped(|group| async move { group.compact_slices().await }).await;
         if result.is_err() {
-            self.inner.dead_data.lock().failing_since.get_or_insert_with(Instant::now);
+            let now = Instant::now();
+            self.inner.dead_data.lock().failures.get_or_insert((now, now)).1 = now;
         }
         result
     }
@@ -324,7 +332,7 @@ impl<M: StateMachine> Group<M> {
             // Holding the database would keep the installation of a snapshot from deleting it.
             drop(db);
             next = compacted.await.map_err(|error| self.on_compaction_failed(error, needed_bytes))?;
-            self.inner.dead_data.lock().failing_since = None;
+            self.inner.dead_data.lock().failures = None;
             self.rebuild_snapshot()?;
         }
         let (stored, _) = self.stored_and_dead_bytes();
@@ -428,6 +436,15 @@ mod tests {
         let mut estimator = DeadDataEstimator::new(0);
         assert!(estimator.dead_bytes(210 << 20, 200 << 20) > 0);
         assert_eq!([200, 199, 198].map(|live| estimator.has_shrunk(live << 20)), [false, false, true]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn data_that_was_taken_between_two_shortages_is_no_growth() {
+        let mut estimator = DeadDataEstimator::new(0);
+        let first = Instant::now();
+        assert_eq!([100, 110].map(|stored| estimator.growth_bytes(stored, first)), [0, 10]);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!([150, 155].map(|stored| estimator.growth_bytes(stored, Instant::now())), [0, 5]);
     }
 
     #[test]
