@@ -4,10 +4,9 @@
 //! contents are inflated only as the handler reads them. The handler's size limit and the memory quota
 //! therefore apply first, exactly as to an uncompressed message. tonic's own support would bypass the quota.
 
-use std::io::{self, Read};
+use std::io::{self, BufRead, Read};
 use std::sync::Arc;
 
-use bytes::buf::Reader;
 use bytes::{Buf, Bytes, BytesMut};
 use flate2::bufread::GzDecoder;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
@@ -25,8 +24,11 @@ const ENCODING: &str = "grpc-encoding";
 const COMPRESSED: u8 = 1;
 /// How much is inflated before other tasks may run.
 const CHUNK_BYTES: usize = 64 * 1024;
+/// How much input is decoded before other tasks may run. An empty block has 10 bits and no output, but takes
+/// microseconds.
+const INPUT_STEP_BYTES: usize = 8 * 1024;
 /// The limit on a message to the health and reflection services, some of which need no credentials.
-const STANDARD_SERVICE_BYTES_MAX: usize = 16 * 1024;
+const STANDARD_SERVICE_BYTES_MAX: usize = 1024;
 
 /// Returns `request` without its compression, if that is gzip. A compressed message counts against `quota`
 /// until it has been inflated.
@@ -60,11 +62,11 @@ impl Messages {
     async fn next_frame(mut self) -> Result<Option<(Frame<Bytes>, Self)>, Status> {
         let data = if let Some(current) = &mut self.current {
             tokio::task::yield_now().await;
-            current.read(CHUNK_BYTES)?
+            current.read(CHUNK_BYTES).await?
         } else {
             let Some(message) = self.next_message().await? else { return Ok(None) };
             if message[0] == COMPRESSED {
-                self.current.insert(Inflating::new(message.slice(PREFIX_BYTES..))?).prefix()?
+                self.current.insert(Inflating::new(message.slice(PREFIX_BYTES..))?).prefix().await?
             } else {
                 message
             }
@@ -97,9 +99,36 @@ impl Messages {
     }
 }
 
+/// The decoder's input, which reports `WouldBlock` once the decoder has used up its `allowance` of bytes.
+struct Input {
+    compressed: Bytes,
+    allowance: usize,
+}
+
+// Only the header and the trailer are read like this.
+impl Read for Input {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        (&mut self.compressed).reader().read(buffer)
+    }
+}
+
+impl BufRead for Input {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if self.allowance == 0 {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        Ok(&self.compressed[..self.allowance.min(self.compressed.len())])
+    }
+
+    fn consume(&mut self, bytes: usize) {
+        self.compressed.advance(bytes);
+        self.allowance -= bytes;
+    }
+}
+
 /// A compressed message that has arrived in full.
 struct Inflating {
-    decoder: Box<GzDecoder<Reader<Bytes>>>,
+    decoder: Box<GzDecoder<Input>>,
     /// The bytes of its announced length that have not been read.
     remaining: u32,
 }
@@ -107,7 +136,7 @@ struct Inflating {
 impl Inflating {
     fn new(compressed: Bytes) -> Result<Self, Status> {
         let length = compressed.last_chunk().copied().map(u32::from_le_bytes);
-        let decoder = Box::new(GzDecoder::new(compressed.reader()));
+        let decoder = Box::new(GzDecoder::new(Input { compressed, allowance: INPUT_STEP_BYTES }));
         match length.filter(|_| decoder.header().is_some()) {
             Some(remaining) => Ok(Self { decoder, remaining }),
             None => Err(corrupt(io::Error::other("it has no gzip header"))),
@@ -115,24 +144,42 @@ impl Inflating {
     }
 
     /// Returns the prefix of the uncompressed message.
-    fn prefix(&mut self) -> Result<Bytes, Status> {
+    async fn prefix(&mut self) -> Result<Bytes, Status> {
         // An empty message is complete with its prefix, so it must be checked now.
-        self.read(0)?;
+        self.read(0).await?;
         Ok([&[0][..], &self.remaining.to_be_bytes()].concat().into())
     }
 
     /// Inflates up to `bytes_max`. The last part is returned only if the checksum and the length are right.
-    fn read(&mut self, bytes_max: usize) -> Result<Bytes, Status> {
+    async fn read(&mut self, bytes_max: usize) -> Result<Bytes, Status> {
         let mut chunk = vec![0; bytes_max.min(self.remaining as usize)];
-        self.decoder.read_exact(&mut chunk).map_err(corrupt)?;
+        let mut filled = 0;
+        while filled < chunk.len() {
+            match self.inflate(&mut chunk[filled..]).await? {
+                0 => return Err(corrupt(io::Error::other("it is shorter than it says"))),
+                bytes => filled += bytes,
+            }
+        }
         self.remaining -= chunk.len() as u32;
         if self.remaining == 0 {
-            let has_more = self.decoder.read(&mut [0]).map_err(corrupt)? > 0;
-            if has_more || Reader::get_ref(GzDecoder::get_ref(&self.decoder)).has_remaining() {
+            let has_more = self.inflate(&mut [0]).await? > 0;
+            if has_more || GzDecoder::get_ref(&self.decoder).compressed.has_remaining() {
                 return Err(corrupt(io::Error::other("it is longer than it says")));
             }
         }
         Ok(chunk.into())
+    }
+
+    /// Fills the start of `output`, and returns how much of it, which is 0 at the end of the stream.
+    async fn inflate(&mut self, output: &mut [u8]) -> Result<usize, Status> {
+        loop {
+            match self.decoder.read(output) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                result => return result.map_err(corrupt),
+            }
+            tokio::task::yield_now().await;
+            GzDecoder::get_mut(&mut self.decoder).allowance = INPUT_STEP_BYTES;
+        }
     }
 }
 
@@ -183,6 +230,19 @@ mod tests {
         ];
         let received = receive(&sent.concat(), &ClientQuota::standalone()).collect().await.expect("a body");
         assert_eq!(received.to_bytes(), [&large[..], b"plain", b"", b"a"].map(|it| message(0, it)).concat());
+    }
+
+    #[tokio::test]
+    async fn blocks_without_output_let_other_tasks_run() {
+        const HEADER_BYTES: usize = 10;
+        let valid = gzip(b"value");
+        // Four empty blocks with the fixed codes.
+        let blocks = [0x02_u8, 0x08, 0x20, 0x80, 0x00].repeat(INPUT_STEP_BYTES / 4);
+        let padded = Bytes::from([&valid[..HEADER_BYTES], &blocks, &valid[HEADER_BYTES..]].concat());
+        let mut inflating = Inflating::new(padded).expect("a gzip header");
+        let mut read = std::pin::pin!(inflating.read(CHUNK_BYTES));
+        assert!(futures::FutureExt::now_or_never(&mut read).is_none());
+        assert_eq!(read.await.expect("a valid stream"), "value");
     }
 
     #[tokio::test]
