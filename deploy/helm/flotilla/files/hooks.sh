@@ -194,10 +194,14 @@ remaining_down() {
 
 # drain NODE: waits until the node has no replicas, or prints why that cannot happen.
 drain() {
-    local down status
+    local down status previous=""
     while true; do
         down=$(remaining_down) || { echo "the cluster does not answer" >&2 && return 1; }
-        [ -z "$down" ] || { echo "these remaining nodes are down: ${down//$'\n'/, }" >&2 && return 1; }
+        # The drain may change the controller's leader, and a new one calls no node alive until it hears from it.
+        if [ -n "$down" ] && [ -n "$previous" ]; then
+            echo "these remaining nodes are down: ${down//$'\n'/, }" >&2 && return 1
+        fi
+        previous=$down
         flotilla ctl drain "$1" --wait --wait-timeout 10s && return || status=$?
         [ "$status" = 3 ] || return 1
     done

@@ -12,9 +12,10 @@ mark_claim() { :; }
 flotilla() {
     case $* in
         "ctl nodes --json" | "status --json")
-            # The controller has not noticed yet that node 2 has stopped.
+            # The controller has not noticed yet that node 2 has stopped. It gets a new leader during the first wait.
             jq -n --argjson stopped $((waits >= stop_at)) --argjson waits $waits '{nodes: [range(1; 6)
-                | {node: ., health: "alive", reachable: (. != 2 or $stopped == 0), drained: ($waits > 0)}]}'
+                | {node: ., reachable: (. != 2 or $stopped == 0), drained: ($waits > 0),
+                    health: (if $waits == 1 then "suspect" else "alive" end)}]}'
             ;;
         *--wait*) [ $((waits += 1)) -gt 2 ] || return 3 ;;
         *) echo "${*:3}" ;;
