@@ -358,14 +358,6 @@ groups:
           summary: A standby was promoted, so two clusters may be accepting writes.
           runbook: "Shut this cluster down. After a drill, run `flotilla backup schedule --dismiss-promotion`."
 
-      - alert: FlotillaStandbyPromoted
-        expr: max by (job) (flotilla_backup_standby_promoted) > 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: A standby was promoted, so two clusters may be accepting writes.
-          runbook: "Shut this cluster down. After a drill, run `flotilla backup schedule --dismiss-promotion`."
-
   - name: flotilla-hosts
     rules:
       - alert: FlotillaClockSkew
