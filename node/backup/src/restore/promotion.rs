@@ -58,7 +58,11 @@ pub(super) async fn promote(
         if request.force {
             let obstacle = Box::pin(catch_up_if_possible(context, &record, standby, reporter)).await?;
             notes.extend(obstacle.map(|obstacle| format!("The backup may have later points: {obstacle}.")));
-            users::check_promotion(context, request, &read_standby(context).await?)?;
+            let held = read_standby(context).await?;
+            users::check_promotion(context, request, &held)?;
+            if users::needs_name_check(context, &held) {
+                Box::pin(check_held_names(context, &record, &held)).await?;
+            }
         } else {
             let newest = Box::pin(catch_up(context, &record, standby, reporter)).await?;
             // If the source has added points and failed again, the controller refuses to open without them.
@@ -88,6 +92,27 @@ pub(super) async fn promote(
 
 async fn read_standby(context: &BackupContext) -> Result<Standby, RestoreError> {
     Ok(latest(context).await?.and_then(|record| record.standby).unwrap_or_default())
+}
+
+/// Fails if a user of the point that `standby` holds would get more rights, or if that point cannot be read.
+async fn check_held_names(
+    context: &BackupContext,
+    record: &RestoreRecord,
+    standby: &Standby,
+) -> Result<(), RestoreError> {
+    let read = async {
+        let target = open(context, &record.url, &standby.credentials, FAIL_FAST)?;
+        users::rules_of(target.require_point(standby.base.chain, standby.point).await?.access.as_ref())
+    };
+    match timeout(READ_TIMEOUT, Box::pin(read)).await {
+        Ok(Ok(Some(rules))) => users::check_names(context, &rules).await,
+        _ => Err(RestoreError::Refused(format!(
+            "this cluster has its own users or roles, whose rights a user of the backup could get, and \
+             cannot read the backup's from {} to compare them; run `flotilla ctl finalize` or delete them, \
+             and try again",
+            record.url
+        ))),
+    }
 }
 
 /// Returns the backup's newest point. Fails if that continues another history than the one of `standby`.

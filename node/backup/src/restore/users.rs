@@ -73,7 +73,10 @@ pub async fn check(
 }
 
 /// Fails if the controller, which renames nothing before cluster version 3, would give a user more rights.
-async fn check_names(context: &BackupContext, backup: &AccessRules) -> Result<(), RestoreError> {
+///
+/// # Errors
+/// Also fails if the controller is unreachable.
+pub async fn check_names(context: &BackupContext, backup: &AccessRules) -> Result<(), RestoreError> {
     let version = cluster_version(context);
     if version == NONE || version >= THIRD {
         return Ok(());
@@ -95,27 +98,26 @@ async fn check_names(context: &BackupContext, backup: &AccessRules) -> Result<()
 /// Like [`check`] for the point that `standby` holds, without reading the backup.
 ///
 /// # Errors
-/// Fails if the point was secured and this cluster is open, unless `request` accepts that. Before cluster
-/// version 3, a forced promotion also fails if a name could give a user more rights.
+/// Fails if the point was secured and this cluster is open, unless `request` accepts that.
 pub fn check_promotion(
     context: &BackupContext,
     request: &RunRequest,
     standby: &Standby,
 ) -> Result<(), RestoreError> {
-    let has_rules =
-        !standby.access_digest.is_empty() && standby.access_digest != AccessRules::default().digest();
-    if standby.secured || (has_rules && cluster_version(context) < THIRD) {
+    if standby.secured || (has_rules(standby) && cluster_version(context) < THIRD) {
         check_enforced(context, request, standby.secured)?;
     }
-    let own = context.topology.current().access.unwrap_or_default();
-    if request.force && has_rules && may_collide(&own, &standby.access_digest, cluster_version(context)) {
-        return Err(RestoreError::Refused(
-            "this cluster has its own users or roles, whose rights a user of the backup could get, and \
-             --force does not compare them; run `flotilla ctl finalize` or delete them, and try again"
-                .to_owned(),
-        ));
-    }
     Ok(())
+}
+
+/// Returns whether [`check_names`] could refuse the rules of the point that `standby` holds.
+pub fn needs_name_check(context: &BackupContext, standby: &Standby) -> bool {
+    let own = context.topology.current().access.unwrap_or_default();
+    has_rules(standby) && may_collide(&own, &standby.access_digest, cluster_version(context))
+}
+
+fn has_rules(standby: &Standby) -> bool {
+    !standby.access_digest.is_empty() && standby.access_digest != AccessRules::default().digest()
 }
 
 /// Returns whether a controller of cluster version `version` could mix up its `own` names with those of the

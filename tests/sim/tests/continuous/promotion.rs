@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
 use flotilla_admin::health::ProblemKind;
+use flotilla_admin::users;
+use flotilla_client::access::{Grant, Permission};
 use flotilla_dump::Point;
 use flotilla_proto::migration_v1::{ChangeCode, SetScheduleRequest};
 use flotilla_proto::restore_v1::RunRequest;
@@ -10,6 +12,7 @@ use flotilla_sim::availability::{diagnose, wait_until_healthy};
 use flotilla_sim::migration_workload::{MigrationWorkload, url};
 use flotilla_sim::plan::SimPlan;
 use flotilla_sim::schedule_workload::{self, controller_state};
+use flotilla_sim::upgrade::PREVIOUS;
 use flotilla_types::cluster_version::SUPPORTED;
 use tokio::time::sleep;
 
@@ -97,5 +100,25 @@ async fn forced_promotion_applies_every_point_up_to_the_first_damaged_one() {
         promote(&standby, true).await.unwrap();
         let found = standby.client.get("key").await.unwrap();
         assert_eq!(found.map(|it| it.value), Some(expected.into()), "with damage to {damaged:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn forced_promotion_before_version_3_is_refused_only_for_a_name_that_collides() {
+    for own_role in ["reader", "other"] {
+        let (source, standby) = Box::pin(source_and_standby([PREVIOUS; 2])).await;
+        let reading = |prefix: &str| vec![Grant::new(Permission::Read, prefix)];
+        users::add_role(&standby.client.admin(), own_role, reading("secret/")).await.unwrap();
+        users::add_role(&source.client.admin(), "reader", reading("public/")).await.unwrap();
+        users::add_user(&source.client.admin(), "ada", &["reader"]).await.unwrap();
+        sleep(5 * SECOND).await;
+        source.world.kill_all();
+        let request = RunRequest { promote: true, force: true, insecure: true, ..RunRequest::default() };
+        match restore(&standby, request).await {
+            Ok(()) => assert_eq!(own_role, "other"),
+            Err(refusal) => {
+                assert!(own_role == "reader" && refusal.contains("different role reader"), "{refusal}");
+            }
+        }
     }
 }
