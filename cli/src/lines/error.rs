@@ -125,6 +125,12 @@ pub enum LineError {
          collection; edit the original with a text editor"
     )]
     PaddedCommand,
+    /// An export has other line ends than it was written with, and a field that looks quoted.
+    #[error(
+        "another program has saved this export, and seems to have quoted a field; pass --format tsv if it \
+         has, or --format escaped if the quotes are data"
+    )]
+    QuotedExport,
     /// An export ends without its last line.
     #[error(
         "the export was cut short, because the line `{TRAILER}` is missing; export again, or delete the \

@@ -19,6 +19,8 @@ pub struct LineReader {
     backslashes: Backslashes,
     /// Whether a spreadsheet has saved an export, and has quoted and padded its lines.
     is_resaved: bool,
+    /// Whether another program has changed the line ends of an export, and so perhaps its quotes too.
+    may_be_quoted: bool,
     /// The number of the last row read.
     number: u64,
     /// Whether the reader is between the first and the last line of an export.
@@ -56,7 +58,10 @@ impl LineReader {
         let input = Cursor::new(start).chain(input);
 
         let padding = ['"', '\t', ' ', ',', ';'];
-        let is_resaved = first != HEADER && first.trim_matches(padding) == HEADER;
+        // Python's `csv` module leaves the first line as it is, but ends it with CRLF.
+        let is_rewritten = first == HEADER && text.ends_with("\r\n");
+        let is_resaved = (first != HEADER && first.trim_matches(padding) == HEADER)
+            || (is_rewritten && format == Format::Tsv);
         if first != HEADER && !first.is_empty() && HEADER.starts_with(first) {
             return Err(LineError::Truncated.at(1));
         }
@@ -77,6 +82,7 @@ impl LineReader {
             source,
             backslashes,
             is_resaved,
+            may_be_quoted: is_rewritten && format == Format::Auto,
             number: 0,
             is_in_export: false,
             may_end,
@@ -136,6 +142,9 @@ impl LineReader {
         if self.is_resaved && matches!(columns[1..], [database, name, ..] if is_command(database, name)) {
             return Err(LineError::PaddedCommand);
         }
+        if self.may_be_quoted && columns.iter().any(|column| has_doubled_quotes(column)) {
+            return Err(LineError::QuotedExport);
+        }
         let backslashes = if self.is_in_export { Backslashes::Escape } else { self.backslashes };
         let line = Line::parse(&columns, backslashes)?;
         line.check_time_unit(self.is_in_export)?;
@@ -165,6 +174,12 @@ impl LineReader {
 
 fn is_command(database: &str, name: &str) -> bool {
     RedisCommand::parse(&[database, name], Backslashes::Data).is_some()
+}
+
+/// Returns whether `column` is what a spreadsheet makes of a field that has a double quote.
+fn has_doubled_quotes(column: &str) -> bool {
+    let inner = column.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or_default();
+    inner.contains('"') && !inner.replace("\"\"", "").contains('"')
 }
 
 /// Reads up to the end of the first line that is not blank.

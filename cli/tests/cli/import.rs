@@ -54,6 +54,9 @@ fn tables_give_the_same_rows_however_they_were_saved() {
 #[test]
 fn quotes_backslashes_and_spaces_mean_what_the_format_says() {
     let resaved = format!("{HEADER}\t\nk\t\"\"\"a\"\"\\n\"\n{TRAILER}\t\n");
+    let original = format!("{HEADER}\nk\t\"a\"\"b\"\n{TRAILER}\n");
+    let rewritten = original.replace('\n', "\r\n");
+    assert_eq!(read(rewritten.as_bytes(), Format::Auto), Err((2, LineError::QuotedExport)));
     for (file, format, key, value) in [
         ("k\t{\"a\": \"b\"}", Format::Auto, "k", r#"{"a": "b"}"#),
         ("k\t\"{\"\"a\"\": \"\"\\n\"\"}\"\r\n", Format::Auto, "k", r#"{"a": "\n"}"#),
@@ -64,6 +67,10 @@ fn quotes_backslashes_and_spaces_mean_what_the_format_says() {
         ("k\t\"Hi\" she said\n", Format::Auto, "k", "\"Hi\" she said"),
         ("name\tAda", Format::Auto, "name", "Ada"),
         (&resaved, Format::Auto, "k", "\"a\"\n"),
+        (&original, Format::Auto, "k", r#""a""b""#),
+        (&original, Format::Tsv, "k", r#""a""b""#),
+        (&rewritten, Format::Escaped, "k", r#""a""b""#),
+        (&rewritten, Format::Tsv, "k", r#"a"b"#),
         ("\"k\"\tC:\\new", Format::Tsv, "k", "C:\\new"),
         ("id, a;b", Format::Csv, "id", " a;b"),
         ("k;3,5", Format::CsvSemicolon, "k", "3,5"),
