@@ -164,9 +164,8 @@ impl Credentials {
             let value = value.to_string_lossy().into_owned();
             let is_secret =
                 name == BACKUP_KEY_VAR || name == STORE_TOKEN_VAR || is_misspelled_backup_key(&name);
-            // Hosts without CAs set it to a file such as /dev/null.
-            let is_void = name == CA_FILE_VAR && !std::fs::metadata(&value).is_ok_and(|file| file.len() > 0);
-            (is_secret || (is_relevant(&name) && !value.is_empty() && !is_void))
+            let is_skipped = name == CA_FILE_VAR && is_bundle_of_host(Path::new(&value));
+            (is_secret || (is_relevant(&name) && !value.is_empty() && !is_skipped))
                 .then(|| expand_home(name, value))
         });
         Self { settings: settings.collect(), origin: None }
@@ -407,6 +406,14 @@ fn is_ca_var(name: &str) -> bool {
     name == CA_FILE_VAR || CA_VARS.iter().any(|var| var.1 == name)
 }
 
+/// Returns whether the file that [`CA_FILE_VAR`] names in the environment is left to the TLS library, which
+/// skips what it cannot use. Hosts set it for all programs: to an empty file, or to a bundle in which OpenSSL
+/// finds trust rules.
+fn is_bundle_of_host(path: &Path) -> bool {
+    !std::fs::metadata(path).is_ok_and(|file| file.len() > 0)
+        || pem::read(path).is_ok_and(|text| text.contains("-----BEGIN TRUSTED CERTIFICATE"))
+}
+
 fn is_path_var(name: &str) -> bool {
     is_ca_var(name) || GOOGLE_FILE_VARS.contains(&name) || name.ends_with("_TOKEN_FILE")
 }
@@ -464,6 +471,19 @@ mod tests {
         }
         for name in ["FLOTILLA_KEY", "FLOTILLA_BACKUP_DIRS", "OTHER_BACKUP_KEY", BACKUP_KEY_VAR] {
             assert!(!is_misspelled_backup_key(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn bundle_that_is_empty_or_has_trust_rules_is_left_to_the_tls_library() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (text, is_left) in [
+            ("", true),
+            ("-----BEGIN TRUSTED CERTIFICATE-----", true),
+            ("-----BEGIN CERTIFICATE-----", false),
+        ] {
+            std::fs::write(&file, text).unwrap();
+            assert_eq!(is_bundle_of_host(file.path()), is_left, "{text}");
         }
     }
 
