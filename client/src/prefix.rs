@@ -18,7 +18,8 @@ impl Client {
     /// Returns the number of keys that start with `prefix`. The empty prefix counts all keys.
     ///
     /// The leaders count the keys, all at one instant during the call. If keys keep being created or deleted,
-    /// their writers wait for a moment. Before cluster version 3, the call scans the keys and is not atomic.
+    /// their writers wait for a moment. If a leader would have to read over 500,000 keys or 128 MiB of
+    /// values, and before cluster version 3, the call scans the keys page by page and is not atomic.
     ///
     /// # Errors
     /// The same as [`Scan::next_page`].

@@ -55,7 +55,7 @@ const PAGE_BYTES: usize = 16 * SCAN_BYTES_MAX;
 /// The most rows of a fetch on the command stream. A longer one is an RPC of its own, which adds
 /// little to its cost and keeps it from delaying the replies to other operations.
 const STREAMED_ROWS_MAX: u32 = 256;
-/// The timeout of one attempt to count the keys of a group, which may be millions.
+/// The timeout of one attempt to count the keys of a group, which may read 128 MiB from a slow disk.
 const COUNT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How often a stale scan looks for a shard's best copy and fails to read it before it gives the shard up.

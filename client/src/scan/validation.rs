@@ -42,6 +42,8 @@ pub(super) struct Observed {
     /// In the order of the fetches, so a shard may repeat.
     shards: Vec<ShardVersions>,
     count: u64,
+    /// Whether a leader has given up counting.
+    is_too_large: bool,
     next_deadline_ms: Option<u64>,
     /// The number of fetches that found a key of the range locked.
     locked_fetches: usize,
@@ -54,6 +56,7 @@ impl Observed {
         self.fetches += 1;
         self.shards.append(&mut summary.shards);
         self.count += summary.count;
+        self.is_too_large |= summary.is_too_large;
         let deadline_ms = Some(summary.next_deadline_ms).filter(|at_ms| *at_ms != 0);
         self.next_deadline_ms = self.next_deadline_ms.into_iter().chain(deadline_ms).min();
         self.locked_fetches += usize::from(summary.is_locked);
@@ -186,7 +189,8 @@ impl Scan {
 }
 
 impl Client {
-    /// Counts the keys of disjoint `ranges` at one instant. Returns `None` before cluster version 3.
+    /// Counts the keys of disjoint `ranges` at one instant. Returns `None` before cluster version 3, and if
+    /// a leader would have to read over 500,000 keys or 128 MiB of values. The caller then scans the ranges.
     ///
     /// Unless `exact_max` is 0, the count of a whole database with more keys than that may include expired
     /// ones. It then takes no longer than a get from each group.
@@ -203,12 +207,12 @@ impl Client {
             }
             let scans: Vec<Scan> =
                 ranges.into_iter().map(|it| self.scan(it, ScanOptions::default())).collect();
-            count(self, &scans, exact_max).await.map(Some)
+            count(self, &scans, exact_max).await
         })
     }
 }
 
-async fn count(client: &Client, scans: &[Scan], exact_count_max: u32) -> Result<u64, ClientError> {
+async fn count(client: &Client, scans: &[Scan], exact_count_max: u32) -> Result<Option<u64>, ClientError> {
     let limit = client.limit(client.deadline());
     let mut conflicts = Conflicts::new(client, "the count", limit);
     let mut counts = matches!(scans, [scan] if scan.sources.len() == 1);
@@ -223,6 +227,10 @@ async fn count(client: &Client, scans: &[Scan], exact_count_max: u32) -> Result<
         let fills: Vec<_> = later.iter_mut().map(|pass| pass.fill_page(limit)).collect();
         stream::iter(fills).buffer_unordered(CONCURRENT_READS_MAX).try_collect::<()>().await?;
         later.iter_mut().for_each(|pass| conflicts.add_holds(pass));
+        if later.iter().any(|pass| pass.observed.is_too_large) {
+            conflicts.end_holds().await;
+            return Ok(None);
+        }
         hold_ms = 0;
         if counts || scans.is_empty() {
             let is_unchanged = have_same_key_sets(&earlier, &later);
@@ -235,7 +243,7 @@ async fn count(client: &Client, scans: &[Scan], exact_count_max: u32) -> Result<
                 || is_unchanged && (has_one_time || expiry_retries == EXPIRY_RETRIES_MAX)
             {
                 conflicts.end_holds().await;
-                return Ok(later.iter().map(|pass| pass.observed.count).sum());
+                return Ok(Some(later.iter().map(|pass| pass.observed.count).sum()));
             }
             if is_unchanged {
                 expiry_retries += 1;

@@ -18,16 +18,17 @@ use crate::state::ShardState;
 use crate::state_machine::ShardKv;
 use crate::values::{DataRow, or_corrupt};
 
-/// The cost of reading a row, apart from its bytes.
-const ROW_COST: u64 = 1024;
-/// The cost at which a count omits the remaining shards, so that it ends within a request's timeout.
-const COUNT_COST_MAX: u64 = 4 * 1024 * 1024 * ROW_COST;
+/// The number of rows, and the size of their values, after which a count gives up, so that it does not delay
+/// the group's other scans. The client then scans the range page by page.
+const COUNT_ROWS_MAX: usize = 500_000;
+const COUNT_BYTES_MAX: usize = 128 * 1024 * 1024;
 
 /// The progress of a count.
 #[derive(Default)]
 struct Tally {
     summary: ScanSummary,
-    cost: u64,
+    read_rows: usize,
+    read_bytes: usize,
     needs_tick: Vec<ShardId>,
     /// The result that takes the place of the count.
     held: Option<QueryResult>,
@@ -118,10 +119,6 @@ impl ShardKv {
 
         let mut tally = Tally::default();
         for shard in shards {
-            if tally.cost >= COUNT_COST_MAX {
-                page.omitted_shards.push(shard);
-                continue;
-            }
             self.count_shard(rows, query, shard, now_ms, exact_max, &mut tally)?;
             if let Some(held) = tally.held {
                 return Ok(held);
@@ -129,11 +126,14 @@ impl ShardKv {
             if tally.summary.count > exact_max {
                 return stored(page);
             }
+            if tally.summary.is_too_large {
+                page.summary = Some(ScanSummary { is_too_large: true, ..ScanSummary::default() });
+                return Ok(QueryResult::Page(page));
+            }
         }
         if !tally.needs_tick.is_empty() {
             return Ok(QueryResult::NeedsTick(tally.needs_tick));
         }
-        page.omitted_shards.sort_unstable();
         page.summary = Some(tally.summary);
         Ok(QueryResult::Page(page))
     }
@@ -152,7 +152,7 @@ impl ShardKv {
         Some(total)
     }
 
-    /// Adds the keys of `shard` to `tally`, until that has more than `count_max`.
+    /// Adds the keys of `shard` to `tally`, until that has more than `count_max` or is too large.
     fn count_shard(
         &self,
         rows: &dyn Reader,
@@ -170,8 +170,13 @@ impl ShardKv {
             [&query.start, &query.end].map(|it| state.prefix(shard).key(KeySpace::Data, &[it]));
         let mut result = Ok(());
         rows.scan_with(&start, &end, &mut |key, value| {
+            if tally.read_rows >= COUNT_ROWS_MAX || tally.read_bytes >= COUNT_BYTES_MAX {
+                tally.summary.is_too_large = true;
+                return ControlFlow::Break(());
+            }
+            tally.read_rows += 1;
+            tally.read_bytes += value.len();
             let key = &key[KEY_SPACE_PREFIX_BYTES..];
-            tally.cost += ROW_COST + value.len() as u64;
             let header = Bytes::copy_from_slice(&value[..value.len().min(DataRow::HEADER_BYTES)]);
             let row = match or_corrupt(DataRow::decode_header(&header), "data") {
                 Ok(row) => row,

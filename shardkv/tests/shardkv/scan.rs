@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 
 use flotilla_shardkv::api::command::{Kind, Tick};
-use flotilla_shardkv::api::{Code, Query, QueryResult, ScanPage, ScanQuery, WriteId};
+use flotilla_shardkv::api::{
+    Code, Query, QueryResult, ScanOutput, ScanPage, ScanQuery, ScanValidation, WriteId,
+};
 use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{apply_entries, put, write_of};
 use flotilla_types::{
@@ -181,4 +183,23 @@ fn scan_is_short_only_with_few_rows_short_bounds_and_no_key_sets() {
     assert!(!is_short(ScanQuery { rows_max: 1000, ..short() }));
     assert!(!is_short(ScanQuery { end: vec![7_u8; 10_000].into(), ..short() }));
     assert!(!is_short(ScanQuery { key_set_prefixes: vec![Bytes::new()], ..short() }));
+}
+
+#[test]
+fn count_gives_up_within_a_shard_after_128_mib() {
+    let mut group = Group::new(vec![1]);
+    let value = vec![7; 4 * 1024 * 1024];
+    for number in 0..33 {
+        assert!(group.put(format!("key{number:02}").as_bytes(), &value, 0));
+    }
+    let count_from = |start: &'static str| {
+        let validation = Some(ScanValidation { output: ScanOutput::Count.into(), ..Default::default() });
+        let page = group.page(ScanQuery { start: start.into(), validation, ..group.all_shards() }, NOW_MS);
+        let summary = page.summary.expect("a count has a summary");
+        (summary.count, summary.is_too_large)
+    };
+    assert_eq!(count_from("key01"), (32, false));
+    assert_eq!(count_from("key00"), (0, true));
+    // The statistics answer for a whole database.
+    assert_eq!(count_from(""), (33, false));
 }
