@@ -19,6 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,14 +27,17 @@ use bytes::Bytes;
 use flotilla_types::PerformanceHints;
 use flotilla_types::{EngineError, MemberId, NodeId, StateMachine};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::Group;
+use crate::LogCompaction;
 use crate::blocking::blocking;
 use crate::error::{StoreError, engine_error_kind};
 use crate::space::{DiskPressure, TRANSIENT_PRESSURE, sst_bytes};
 use crate::state::manual_compaction::SLICE_SSTS;
 
+/// How often a compaction on a full disk looks for SSTs that only the snapshot keeps.
+const PINNED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A replica is quiet if it appended less than this between two calls of [`Group::reclaim_space`].
 const QUIET_BYTES_MAX: u64 = 1 << 20;
 /// The least space that is worth a snapshot or a compaction.
@@ -316,6 +320,10 @@ impl<M: StateMachine> Group<M> {
             return Err(StoreError::NoSpace { replica: self.id(), needed_bytes });
         }
         self.snapshot_now().await?;
+        if self.store().space().pressure() == DiskPressure::Full {
+            // The slices need the space of the entries that were just purged, and may fit without it.
+            drop(self.store().compact_log(LogCompaction::IfWorthwhile).await);
+        }
         let mut next = Some(Bytes::new());
         while let Some(start) = next {
             let (stored, dead) = self.stored_and_dead_bytes();
@@ -331,7 +339,8 @@ impl<M: StateMachine> Group<M> {
             let compacted = db.engine.compact_slice(start);
             // Holding the database would keep the installation of a snapshot from deleting it.
             drop(db);
-            next = compacted.await.map_err(|error| self.on_compaction_failed(error, needed_bytes))?;
+            let compacted = self.release_pinned_during(compacted).await;
+            next = compacted.map_err(|error| self.on_compaction_failed(error, needed_bytes))?;
             self.inner.dead_data.lock().failures = None;
             self.rebuild_snapshot()?;
         }
@@ -342,6 +351,21 @@ impl<M: StateMachine> Group<M> {
         let written = self.inner.log.take_recent_bytes().max(written_bytes().saturating_sub(written_before));
         self.inner.dead_data.lock().on_compacted(stored, live, live_before, written);
         Ok(())
+    }
+
+    /// Awaits the compaction of a slice. That takes a step for each level, and RocksDB runs other compactions
+    /// beside it. A full disk has no space for the snapshot to keep the inputs of them all.
+    async fn release_pinned_during<T>(&self, compaction: impl Future<Output = T>) -> T {
+        let mut compaction = pin!(compaction);
+        loop {
+            if let Ok(result) = timeout(PINNED_CHECK_INTERVAL, compaction.as_mut()).await {
+                return result;
+            }
+            if self.store().space().pressure() == DiskPressure::Full && blocking(|| self.pinned_bytes()) > 0 {
+                // The snapshot is built again after the slice, which reports a failure.
+                drop(self.rebuild_snapshot());
+            }
+        }
     }
 
     /// Stops the replica if the compaction has failed for lack of space although `needed_bytes` are free.

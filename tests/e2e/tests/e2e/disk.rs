@@ -268,6 +268,30 @@ mod root {
     }
 
     #[tokio::test]
+    async fn keys_that_fill_most_of_a_disk_get_a_ttl_and_writes_resume_once_they_expire() {
+        // These are the defaults for this disk. The data exceeds the free space, so no copy of it fits.
+        let builder = Cluster::single_node()
+            .setting("disk_reserve_bytes", 20 * MIB)
+            .setting("disk_free_bytes_min", 40 * MIB);
+        let cluster = builder.start().await;
+        let _disk = move_to_small_disk(&cluster, 160 * MIB).await;
+        let client = cluster.client_with_timeout(WAIT_TIMEOUT).await;
+        cluster.join(&client, &[(1, &[1])]).await;
+        load_until_refused(&cluster, &client).await;
+        let count = client.count("").await.expect("a count");
+        // A key that expired at once would make the space for the next ones.
+        for (ttl, step) in [(Duration::from_secs(3600), 4), (Duration::from_millis(1), 1)] {
+            for number in (0..count).step_by(step) {
+                let prefix = if number % 4 == 0 { "early" } else { "late" };
+                client.expire(format!("{prefix}/{number}"), ttl).await.expect("a new TTL");
+            }
+        }
+        let put = async || client.put("new", "value").await.map_err(|error| error.to_string());
+        eventually("writes resume", WAIT_TIMEOUT, put).await;
+        cluster.finish().await;
+    }
+
+    #[tokio::test]
     async fn replicas_leave_one_full_disk_of_five() {
         let cluster = Cluster::builder().nodes(5).start().await;
         let disk = move_to_small_disk(&cluster, 256 * MIB).await;
