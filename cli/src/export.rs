@@ -38,7 +38,8 @@ pub struct ExportArgs {
     /// Output file; `-` writes to stdout
     file: PathBuf,
     /// Export only the keys with this prefix, from each Redis database in which you may read them
-    #[arg(long, allow_negative_numbers = true)]
+    /// [default: all keys]
+    #[arg(long, allow_hyphen_values = true, value_parser = data::not_a_flag())]
     prefix: Option<OsString>,
     /// Replace FILE if it exists. An export that lacks shards never replaces a file
     #[arg(long)]

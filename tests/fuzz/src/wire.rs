@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use flotilla_proto::{
-    bootstrap_v1, ctrl_v1, freeze_v1, kv_v1, migration_v1, monitor_v1, raft_v1, recovery_v1, redis_v1,
-    restore_v1, v1,
+    bootstrap_v1, ctrl_v1, export_v1, freeze_v1, kv_v1, migration_v1, monitor_v1, raft_v1, recovery_v1,
+    redis_v1, restore_v1, v1,
 };
 use flotilla_types::{ShardConfig, Wire};
 
@@ -104,6 +104,14 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<migration_v1::WriteIncrementResponse>(),
     message_kind::<migration_v1::GetWorkerStatusRequest>(),
     message_kind::<migration_v1::GetWorkerStatusResponse>(),
+    message_kind::<export_v1::BeginRequest>(),
+    message_kind::<export_v1::BeginResponse>(),
+    message_kind::<export_v1::ReadRequest>(),
+    message_kind::<export_v1::ReadResponse>(),
+    message_kind::<export_v1::RenewRequest>(),
+    message_kind::<export_v1::RenewResponse>(),
+    message_kind::<export_v1::StepRequest>(),
+    message_kind::<export_v1::StepResponse>(),
     message_kind::<freeze_v1::FreezeRequest>(),
     message_kind::<freeze_v1::CutRequest>(),
     message_kind::<freeze_v1::CutResponse>(),

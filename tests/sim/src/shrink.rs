@@ -151,6 +151,7 @@ mod tests {
         let overrides = Overrides::default();
         let size = |plan: &SimPlan| {
             let extra_phases = usize::from(plan.migrates)
+                + usize::from(plan.exports)
                 + usize::from(plan.schedules)
                 + usize::from(plan.restores)
                 + usize::from(plan.balances);

@@ -49,7 +49,8 @@ const FOR_USERS: &str = "ShardKvService/Command ShardKvService/CommandStream \
     ShardKvService/Scan ShardKvService/GetStatus ShardKvService/ListLeaders ShardCtrlerService/Query \
     ShardCtrlerService/WatchConfig \
     ShardCtrlerService/GetStatus ShardCtrlerService/GetSchedulerStatus MonitorService/GetActivity \
-    ShardKvService/Changes ShardKvService/PollLock";
+    ShardKvService/Changes ShardKvService/PollLock ExportService/Begin ExportService/Read \
+    ExportService/Renew";
 
 /// Returns the comment of each method by its path.
 fn comments(descriptors: FileDescriptorSet) -> BTreeMap<String, String> {
