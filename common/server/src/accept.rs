@@ -126,7 +126,7 @@ impl ConnectionLimits {
         self.connections.min(files.unwrap_or(usize::MAX) / self.fd_limit_divisor)
     }
 
-    /// Returns whether `open` connections are so many that a user may soon have its whole share, of 7/16.
+    /// Returns whether `open` connections are close to the whole share of one user, which is 7/16.
     fn is_crowded(self, open: usize) -> bool {
         8 * open > 3 * self.connections_max()
     }

@@ -1,5 +1,5 @@
-//! The key browser's routes. Unlike `/v1`, they reach every Redis database and every type, keep the key out of
-//! the path, where a browser rewrites `.` and `..`, and can replace a value without moving its expiry.
+//! The key browser's routes. Unlike `/v1`, they reach every Redis database and every type, keep the key out
+//! of the path, where a browser rewrites `.` and `..`, and can replace a value without moving its expiry.
 
 use std::sync::Arc;
 

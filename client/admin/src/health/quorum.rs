@@ -83,8 +83,8 @@ fn is_new(group: &GroupView) -> bool {
     group.record.is_some_and(|record| !record.initialised)
 }
 
-/// Returns whether a group without a leader is about to have one: it has lacked one only briefly, and a quorum
-/// of its voters run or are being opened. A group that has lost too many voters is in an outage at once.
+/// Returns whether a group without a leader is about to have one: it has lacked one only briefly, and a
+/// quorum of its voters run or are being opened. A group that has lost too many is in an outage at once.
 pub(super) fn is_electing(view: &ClusterView, group: &GroupView, statuses: &Statuses) -> bool {
     let can_vote = |&&(node, member): &&(u64, u64)| match (statuses.get(&node), group.reported(node, member))
     {
