@@ -187,7 +187,7 @@ pub struct ScanArgs {
     /// Print keys without their values
     #[arg(long)]
     keys_only: bool,
-    /// Print only the number of keys, counted at one instant
+    /// Print only the number of keys
     #[arg(long, conflicts_with_all = ["limit", "keys_only", "stale"])]
     count_only: bool,
     /// Read each shard from its newest reachable replica, which needs no quorum and may miss recent writes.

@@ -90,9 +90,21 @@ impl Export {
     /// may not read. With one, it covers the [readable databases](Self::readable_databases).
     ///
     /// # Errors
-    /// Fails if the user may not read the prefix, a cutover has fenced the cluster or a node runs an older
-    /// release. Times out if a shard stays unavailable, a transaction stays open or too many exports run.
+    /// Fails if the user may not read the prefix or a node runs an older release. Times out if a shard stays
+    /// unavailable, a transaction stays open or too many exports run. It follows a cutover like a scan.
     pub fn begin(client: &Client, prefix: Bytes) -> BoxFuture<'_, Result<Self, ClientError>> {
+        Box::pin(async move {
+            loop {
+                let pinned = client.pinned();
+                match Self::begin_pinned(&pinned, prefix.clone()).await {
+                    Err(_) if pinned.has_successor() => {}
+                    result => return result,
+                }
+            }
+        })
+    }
+
+    fn begin_pinned(client: &Client, prefix: Bytes) -> BoxFuture<'_, Result<Self, ClientError>> {
         Box::pin(async move {
             let requested = prefix.clone();
             let call = LeaderCall::write_with("the export", move |node, attempt| {
@@ -110,9 +122,9 @@ impl Export {
             };
             let shard = Some(ShardId(0));
             let call = LeaderCall { classify, shard, is_write: false, work_time: CUT_TIME, ..call };
-            let BeginResponse { checkpoints, readable_databases, .. } = call.run(client).await?;
+            let BeginResponse { checkpoints, readable_databases, .. } = call.run_pinned(client).await?;
 
-            let client = client.without_following();
+            let client = client.clone();
             let checkpoints: Arc<[Checkpoint]> = checkpoints.into();
             let (last_read, reads) = watch::channel(Instant::now());
             let context = client.context();

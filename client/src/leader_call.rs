@@ -76,8 +76,12 @@ impl<R: Redirect> LeaderCall<R> {
 
     /// Sends the request through `client`, and returns the leader's response.
     pub fn run(self, client: &Client) -> BoxFuture<'_, Result<R, ClientError>> {
+        Box::pin(async move { self.run_pinned(&client.without_following()).await })
+    }
+
+    /// Like [`Self::run`], but waits out a cutover if `client` is [pinned](Client::pinned), and then fails.
+    pub(crate) fn run_pinned(self, client: &Client) -> BoxFuture<'_, Result<R, ClientError>> {
         Box::pin(async move {
-            let client = &client.without_following();
             let options = match self.shard {
                 Some(shard) => client.call_options(shard, client.deadline()),
                 None => controller::call_options(Consistency::Linearizable, client.deadline()),

@@ -12,7 +12,7 @@ use crate::gateway::Size;
 use crate::{Call, Error, Gateway, Memory, Reason, Scan};
 
 impl Gateway {
-    /// Counts the keys with a prefix, from cluster version 3 on at one instant.
+    /// Counts the keys with a prefix, like `Client::count`.
     ///
     /// # Errors
     /// The same as [`Gateway::scan_page`].
@@ -29,8 +29,8 @@ impl Gateway {
     }
 
     /// Counts the stored keys of `database` with `prefixes` at one instant. No prefix may include another.
-    /// Returns `None` before cluster version 3. Unless `exact_max` is 0, the count of a whole database with
-    /// more keys than that may include expired ones.
+    /// Returns `None` before cluster version 3, or if a leader has too many. Unless `exact_max` is 0, the
+    /// count of a whole database with more keys than that may include expired ones.
     ///
     /// # Errors
     /// The same as [`Gateway::scan_page`].

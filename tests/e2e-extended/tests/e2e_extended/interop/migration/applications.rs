@@ -52,7 +52,7 @@ pub struct Applications {
     script: Program,
     lock: Program,
     fencing_token: u64,
-    /// An export with the old addresses, which needs the Redis ports for the script's stream.
+    /// An export with the old addresses.
     export: Command,
 }
 
