@@ -26,7 +26,8 @@ pub enum LineError {
     /// The line has no separator.
     #[error(
         "there is no separator between key and value; put a tab there, or the comma or semicolon of a CSV \
-         file, or delete the line if it is a title or a comment"
+         file, or delete the line if it is a title or a comment; for CSV with a tab in its first line, pass \
+         --format csv"
     )]
     OneColumn,
     /// The first line has no tab, and both other separators.
@@ -83,7 +84,8 @@ pub enum LineError {
     /// A field starts with a double quote, but is not quoted as a whole.
     #[error(
         "a field starts with a double quote that is not closed at its end; enclose the field in double \
-         quotes and double those inside, or pass --format literal if all quotes are data"
+         quotes and double those inside, or pass --format literal if all quotes are data, or --format csv \
+         for CSV whose first key has several lines"
     )]
     Quote,
     /// The first row seems to name the columns, and the user has named no format.

@@ -96,7 +96,8 @@ pub async fn warn_if_unscheduled(client: &MigrationClient) {
     let problems = schedule_problems(&response, response.now_ms);
     match problems.iter().find(|problem| problem.kind == ProblemKind::NoBackup) {
         Some(problem) => output::stderr_line(format_args!(
-            "warning: this cluster has no backup schedule, and is unhealthy until you decide: {}",
+            "warning: this cluster has no backup schedule, and is unhealthy until you decide: {}. Take \
+             over only if this cluster replaces the backup's source, because that ends the source's backups",
             problem.next_step
         )),
         None if FirstBackup::of(&response) == FirstBackup::Unscheduled => output::stderr_line(
