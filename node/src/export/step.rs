@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use flotilla_node_data::NodeContext;
-use flotilla_node_data::kv::reply::{invalid, read_refusal, wrong_leader};
+use flotilla_node_data::kv::reply::{invalid, propose_refusal, read_refusal, wrong_leader};
 use flotilla_proto::export_v1::{ShardCounter, Step, StepRequest, StepResponse};
 use flotilla_proto::freeze_v1::cut_request::Step as PauseStep;
-use flotilla_proto::kv_v1::{Code, Reply};
+use flotilla_proto::kv_v1::command::{Kind, Tick};
+use flotilla_proto::kv_v1::{Code, Command, Reply};
+use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
-use flotilla_types::GroupId;
+use flotilla_types::{GroupId, ShardId};
 
 use super::checkpoints::Checkpoints;
 
@@ -35,12 +37,13 @@ pub async fn run(
             confirmed.map_err(|error| read_refusal(gid, error))?;
         }
     }
-    let clock_ms = group.command_timestamp().await;
-    let response = StepResponse { node: context.identity.node.get(), clock_ms, ..StepResponse::default() };
+    let clock_ms = if step == Step::Drain { Ok(0) } else { commit_expiry(&group).await };
     let machine = group.machine();
     if step == Step::Resume {
         pauses.end(gid);
     }
+    let clock_ms = clock_ms?;
+    let response = StepResponse { node: context.identity.node.get(), clock_ms, ..StepResponse::default() };
     if machine.is_fenced() {
         let message = "a cutover has fenced this cluster; `flotilla status` shows whether it will serve again, \
                        or which cluster to export instead";
@@ -51,6 +54,28 @@ pub async fn run(
     }
     let (id, checkpoint) = checkpoints.create(context, &group, request.account)?;
     Ok(with_shards(StepResponse { checkpoint: id, ..response }, checkpoint.machine()))
+}
+
+/// Lets the keys expire that are due by the leader's clock, as a read does, and returns that time. A key that
+/// an export omits could otherwise live on, in the grace period after an outage. Returns 0 if a freeze or a
+/// hold may keep such a key alive.
+async fn commit_expiry(group: &Group<ShardKv>) -> Result<u64, Reply> {
+    let now_ms = group.command_timestamp().await;
+    let expiring = |machine: &ShardKv, at_ms: u64| -> Vec<ShardId> {
+        let shards = machine.exportable_shards().into_iter().map(|info| info.shard);
+        shards.filter(|shard| machine.may_expire_by(*shard, at_ms)).collect()
+    };
+    if now_ms == 0 || group.machine().is_frozen() {
+        return Ok(0);
+    }
+    let tick = |shard: ShardId| Command { kind: Some(Kind::Tick(Tick { shard: shard.get(), now_ms })) };
+    let ticks: Vec<Command> = expiring(&group.machine(), now_ms).into_iter().map(tick).collect();
+    if !ticks.is_empty() {
+        group.propose_many(ticks).await.map_err(|error| propose_refusal(group.id().gid, error))?;
+    }
+    let machine = group.machine();
+    // At time 0, only a shard with a hold counts as expiring.
+    Ok(if machine.is_frozen() || !expiring(&machine, 0).is_empty() { 0 } else { now_ms })
 }
 
 pub fn refused(refusal: Reply) -> StepResponse {
