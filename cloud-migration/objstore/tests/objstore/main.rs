@@ -14,4 +14,3 @@ mod restrictions;
 mod support;
 mod upload;
 mod verify;
-mod versioning;

@@ -1,5 +1,7 @@
 //! Tests against SeaweedFS, a real S3 server that checks signatures, ETags, part sizes and part order.
 
+mod versioning;
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
