@@ -7,6 +7,7 @@ use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::sync::LazyLock;
 
 use flotilla_env::tls::pem;
 use flotilla_resources::user_file;
@@ -154,6 +155,12 @@ impl Credentials {
     /// [`BACKUP_KEY_VAR`], its misspellings and [`STORE_TOKEN_VAR`] even if they are empty, so that a secret
     /// that failed to arrive is an error.
     pub fn from_env() -> Self {
+        // Reading takes milliseconds, and a burst of requests would keep the runtime from Raft's heartbeats.
+        static ENVIRONMENT: LazyLock<Credentials> = LazyLock::new(Credentials::read_env);
+        ENVIRONMENT.clone()
+    }
+
+    fn read_env() -> Self {
         let is_relevant = |name: &str| {
             Cloud::ALL.iter().any(|cloud| name.starts_with(cloud.settings_prefix()))
                 || [STORE_URL_VAR, INSTANCE_PROFILE_VAR].contains(&name)

@@ -21,11 +21,14 @@ use flotilla_proto::migration_v1::{
 use flotilla_proto::rpc::{Redirect, Unary};
 use flotilla_types::{NodeId, Wire};
 use futures::future::join_all;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 /// The timeout of one RPC to one node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a user's request waits for the controller to elect a leader, and the pause between its attempts.
+const ELECTION_WAIT: Duration = Duration::from_secs(10);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a node may take to report the status of its worker.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node may take to flush its memtables.
@@ -115,7 +118,7 @@ impl JobClient {
     /// # Errors
     /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn start(&self, request: StartRequest) -> Result<ChangeResponse, JobRpcError> {
-        self.call_leader(request).await
+        self.call_for_user(request).await
     }
 
     /// Cancels migration `id`, or all active migrations if `id` is 0.
@@ -123,7 +126,7 @@ impl JobClient {
     /// # Errors
     /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn cancel(&self, id: u64) -> Result<ChangeResponse, JobRpcError> {
-        self.call_leader(CancelRequest { id }).await
+        self.call_for_user(CancelRequest { id }).await
     }
 
     /// Returns the newest job, if there is one.
@@ -131,7 +134,7 @@ impl JobClient {
     /// # Errors
     /// Returns [`JobRpcError::Unreachable`] if no controller leader responds.
     pub async fn latest_job(&self) -> Result<Option<Job>, JobRpcError> {
-        Ok(self.call_leader(GetRequest { id: 0, stale: false }).await?.job)
+        Ok(self.call_for_user(GetRequest { id: 0, stale: false }).await?.job)
     }
 
     /// Returns the latest restore into this cluster, by a linearizable read.
@@ -245,6 +248,17 @@ impl JobClient {
     ) -> Vec<GetWorkerStatusResponse> {
         let query = |node| async move { timeout(limit, self.worker_status(node, request)).await.ok()? };
         join_all(nodes.into_iter().map(query)).await.into_iter().flatten().collect()
+    }
+
+    /// Like [`Self::call_leader`], but waits out an election, because the caller has no retry loop.
+    async fn call_for_user<R: Redirect>(&self, request: impl Unary<Response = R>) -> Result<R, JobRpcError> {
+        let deadline = Instant::now() + ELECTION_WAIT;
+        loop {
+            match self.call_leader(request.clone()).await {
+                Err(_) if Instant::now() < deadline => sleep(ELECTION_POLL_INTERVAL).await,
+                result => return result,
+            }
+        }
     }
 
     /// Calls the leader of the controller, following redirects.

@@ -139,6 +139,9 @@ impl RestFixture {
         let owner = before["owner"]["node"].as_u64().expect("the job has an owner");
         self.fixture.cluster.kill9(&[owner]);
         self.fixture.cluster.restart(&[owner, self.group2_node]);
+        // The owner has led the controller, so this request waits for an election.
+        let (status, text) = self.fixture.cluster.http(self.surviving_node(owner), GET_LATEST, "").await;
+        assert_eq!((status, &parse_id(&text)), (200, &before["id"]), "{text}");
         let final_status = self.fixture.wait_finished().await;
         assert_eq!(final_status["state"], "done", "{final_status}");
         assert!(
@@ -154,6 +157,11 @@ impl RestFixture {
         assert_eq!(index(&final_status), index(&before), "group 1 was frozen again: {final_status}");
         self.fixture.verify("orphan").await;
         self.fixture.assert_cleaned_up("orphan").await;
+    }
+
+    fn surviving_node(&self, killed: u64) -> u64 {
+        let mut nodes = self.fixture.cluster.nodes().into_iter();
+        nodes.find(|node| ![killed, self.group2_node].contains(node)).expect("there are three nodes")
     }
 
     async fn assert_no_secret_served(&self) {
