@@ -13,7 +13,9 @@ use flotilla_shardkv::ShardKv;
 use flotilla_types::shares::{Account, UNMETERED};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
+use tonic::Status;
+use tracing::warn;
 
 /// How long a checkpoint outlasts its last renewal.
 const LEASE: Duration = Duration::from_secs(30);
@@ -21,8 +23,8 @@ const LEASE: Duration = Duration::from_secs(30);
 /// counts only those of admins, so that other users cannot prevent its export.
 const CHECKPOINTS_MAX: usize = 16;
 const USER_CHECKPOINTS_MAX: usize = 4;
-/// A checkpoint keeps files that compaction would free, so a full disk ends its lease. One that was taken on
-/// a full disk gets this long, because such a cluster must be able to export.
+/// A checkpoint keeps files that compaction would free, so a lack of space ends its lease. One that was taken
+/// when space was already short gets this long, because such a cluster must be able to export.
 const FULL_DISK_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// A node's checkpoints, by their random ids. Cheap to clone.
@@ -71,11 +73,17 @@ impl Checkpoints {
         self.0.lock().insert(id, Entry { checkpoint: checkpoint.clone(), account, is_released });
         let lease = Lease { checkpoints: self.clone(), id };
         let pressure = context.store.space().watch();
+        let gid = group.id().gid.get();
         context.env.spawner.spawn(async move {
-            tokio::select! {
+            let cause = tokio::select! {
                 biased;
-                () = wait_for_lease_end(renewals) => {}
-                () = wait_for_full_disk(pressure) => {}
+                is_released = wait_for_lease_end(renewals) => {
+                    (!is_released).then_some("the export has stalled or was killed")
+                }
+                () = wait_for_lack_of_space(pressure, account) => Some("the disk is short of space"),
+            };
+            if let Some(cause) = cause {
+                warn!(event = "export_aborted", gid, "deleting an export's checkpoint, because {cause}");
             }
             drop(lease);
         });
@@ -86,16 +94,18 @@ impl Checkpoints {
         self.0.lock().get(&id).map(|entry| entry.checkpoint.clone())
     }
 
-    pub fn renew(&self, id: u64) {
-        if let Some(entry) = self.0.lock().get(&id) {
-            entry.is_released.send_modify(|_| {});
+    /// Restarts the lease of checkpoint `id` for `account`, or ends it. An unknown `id` is ignored.
+    ///
+    /// # Errors
+    /// Fails with `PermissionDenied` if the checkpoint is another user's, unless `account` is an admin's.
+    pub fn renew(&self, id: u64, account: Account, release: bool) -> Result<(), Status> {
+        let entries = self.0.lock();
+        let Some(entry) = entries.get(&id) else { return Ok(()) };
+        if account != UNMETERED && account != entry.account {
+            return Err(Status::permission_denied("the checkpoint belongs to another user's export"));
         }
-    }
-
-    pub fn release(&self, id: u64) {
-        if let Some(entry) = self.0.lock().get(&id) {
-            entry.is_released.send_replace(true);
-        }
+        entry.is_released.send_modify(|is_released| *is_released |= release);
+        Ok(())
     }
 
     fn check_limits(&self, group: &Group<ShardKv>, account: Account) -> Result<(), Reply> {
@@ -118,19 +128,51 @@ impl Checkpoints {
     }
 }
 
-async fn wait_for_lease_end(mut is_released: watch::Receiver<bool>) {
+/// Returns whether the lease was released, rather than timed out.
+async fn wait_for_lease_end(mut is_released: watch::Receiver<bool>) -> bool {
     while matches!(timeout(LEASE, is_released.changed()).await, Ok(Ok(()))) {
         if *is_released.borrow_and_update() {
-            return;
+            return true;
         }
+    }
+    false
+}
+
+/// Returns once the disk needs the checkpoint's space. Only an admin's checkpoint may fill the disk until
+/// writes are refused. The store's closing also ends the wait.
+async fn wait_for_lack_of_space(mut pressure: watch::Receiver<DiskPressure>, account: Account) {
+    let limit = if account == UNMETERED { DiskPressure::Full } else { DiskPressure::Low };
+    let at_start = *pressure.borrow();
+    let has_worsened = |now: &DiskPressure| *now >= limit && *now > at_start;
+    if timeout(FULL_DISK_LIFETIME, pressure.wait_for(has_worsened)).await.is_err() {
+        drop(pressure.wait_for(|now| *now >= limit).await);
     }
 }
 
-async fn wait_for_full_disk(mut pressure: watch::Receiver<DiskPressure>) {
-    let was_full = *pressure.borrow() == DiskPressure::Full;
-    if was_full {
-        sleep(FULL_DISK_LIFETIME).await;
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::DiskPressure::{Full, Low, None as Ample};
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn checkpoint_of_a_user_ends_before_the_disk_is_full() {
+        let user = flotilla_types::shares::account_of("ada");
+        for (account, at_start, later, lifetime) in [
+            (user, Ample, Ample, None),
+            (user, Ample, Low, Some(Duration::ZERO)),
+            (user, Low, Low, Some(FULL_DISK_LIFETIME)),
+            (user, Low, Full, Some(Duration::ZERO)),
+            (UNMETERED, Ample, Low, None),
+            (UNMETERED, Ample, Full, Some(Duration::ZERO)),
+            (UNMETERED, Full, Full, Some(FULL_DISK_LIFETIME)),
+        ] {
+            let (sender, pressure) = watch::channel(at_start);
+            let started = Instant::now();
+            let wait = timeout(2 * FULL_DISK_LIFETIME, wait_for_lack_of_space(pressure, account));
+            let (ended, _) = tokio::join!(biased; wait, async { sender.send_replace(later) });
+            assert_eq!(ended.ok().map(|()| started.elapsed()), lifetime, "{at_start:?}, then {later:?}");
+        }
     }
-    // An error means that the store has closed.
-    drop(pressure.wait_for(|pressure| *pressure == DiskPressure::Full).await);
 }

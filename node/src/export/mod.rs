@@ -63,10 +63,9 @@ impl ExportService for ExportHandler {
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
-        match request.into_inner() {
-            RenewRequest { checkpoint, release: true } => self.checkpoints.release(checkpoint),
-            RenewRequest { checkpoint, release: false } => self.checkpoints.renew(checkpoint),
-        }
+        let account = Caller::of(&request)?.account();
+        let RenewRequest { checkpoint, release } = request.into_inner();
+        self.checkpoints.renew(checkpoint, account, release)?;
         Ok(Response::new(RenewResponse {}))
     }
 
@@ -104,8 +103,8 @@ impl ExportHandler {
     ) -> Result<ReadResponse, Reply> {
         let checkpoint = self.checkpoints.get(request.checkpoint).ok_or_else(|| {
             let message = format!(
-                "node {} has dropped the export's checkpoint, because it has restarted, its disk is full, or \
-                 the export was stalled: export again",
+                "node {} no longer has the export's checkpoint: export again. Unless the node has restarted, \
+                 the event export_aborted in its log has the cause",
                 self.context.identity.node
             );
             Reply::refused(Code::OutDated, message)

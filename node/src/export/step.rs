@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use flotilla_node_data::NodeContext;
-use flotilla_node_data::kv::reply::{invalid, propose_refusal, read_refusal, wrong_leader};
+use flotilla_node_data::kv::expiry::DueKeys;
+use flotilla_node_data::kv::reply::{invalid, read_refusal, wrong_leader};
 use flotilla_proto::export_v1::{ShardCounter, Step, StepRequest, StepResponse};
 use flotilla_proto::freeze_v1::cut_request::Step as PauseStep;
-use flotilla_proto::kv_v1::command::{Kind, Tick};
-use flotilla_proto::kv_v1::{Code, Command, Reply};
+use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::{GroupId, ShardId};
@@ -61,21 +61,19 @@ pub async fn run(
 /// hold may keep such a key alive.
 async fn commit_expiry(group: &Group<ShardKv>) -> Result<u64, Reply> {
     let now_ms = group.command_timestamp().await;
-    let expiring = |machine: &ShardKv, at_ms: u64| -> Vec<ShardId> {
-        let shards = machine.exportable_shards().into_iter().map(|info| info.shard);
-        shards.filter(|shard| machine.may_expire_by(*shard, at_ms)).collect()
-    };
     if now_ms == 0 || group.machine().is_frozen() {
         return Ok(0);
     }
-    let tick = |shard: ShardId| Command { kind: Some(Kind::Tick(Tick { shard: shard.get(), now_ms })) };
-    let ticks: Vec<Command> = expiring(&group.machine(), now_ms).into_iter().map(tick).collect();
-    if !ticks.is_empty() {
-        group.propose_many(ticks).await.map_err(|error| propose_refusal(group.id().gid, error))?;
+    let due: Vec<ShardId> = {
+        let machine = group.machine();
+        let shards = machine.exportable_shards().into_iter().map(|info| info.shard);
+        shards.filter(|shard| machine.may_expire_by(*shard, now_ms)).collect()
+    };
+    if !due.is_empty() {
+        DueKeys::default().tick(group, due, now_ms).await?;
     }
     let machine = group.machine();
-    // At time 0, only a shard with a hold counts as expiring.
-    Ok(if machine.is_frozen() || !expiring(&machine, 0).is_empty() { 0 } else { now_ms })
+    Ok(if machine.is_frozen() || machine.has_expiry_holds() { 0 } else { now_ms })
 }
 
 pub fn refused(refusal: Reply) -> StepResponse {

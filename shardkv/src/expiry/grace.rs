@@ -111,6 +111,11 @@ impl ShardKv {
         }
     }
 
+    /// Returns whether a hold or a grace period may keep a key of a served shard alive past its expiry time.
+    pub fn has_expiry_holds(&self) -> bool {
+        self.shards.iter().any(|(shard, state)| !state.holds.is_empty() && self.serves(shard))
+    }
+
     /// Returns whether a key of `shard` may be due by the Unix time `at_ms`. It reads no row.
     pub fn may_expire_by(&self, shard: ShardId, at_ms: u64) -> bool {
         self.serves(shard) && {

@@ -13,13 +13,16 @@ use crate::kv::reservations::{Reservations, end_holds};
 
 /// What one read has done so far about the keys that it has found due.
 #[derive(Default)]
-pub(in crate::kv) struct DueKeys {
+pub struct DueKeys {
     held_since: Option<Instant>,
     committed: Vec<Command>,
 }
 
 impl DueKeys {
     /// Advances `shards` to the read's time `now_ms`. Once is enough, because their times never go back.
+    ///
+    /// # Errors
+    /// Returns the refusal for the client if the group does not commit the change.
     pub async fn tick(
         &mut self,
         group: &Group<ShardKv>,
@@ -34,7 +37,7 @@ impl DueKeys {
     }
 
     /// Ends the holds of `holder`, who holds `key`. A `contender` first waits for that holder.
-    pub async fn end_hold(
+    pub(in crate::kv) async fn end_hold(
         &mut self,
         reservations: &Reservations,
         group: &Group<ShardKv>,

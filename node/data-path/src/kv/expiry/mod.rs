@@ -16,5 +16,5 @@ mod due;
 mod grace;
 mod pacer;
 
-pub(super) use due::DueKeys;
+pub use due::DueKeys;
 pub use pacer::{BaseCommit, ExpiryPacer};

@@ -4,6 +4,8 @@ use flotilla_client::access::{Grant, Permission};
 use flotilla_client::{Client, ClientOptions, ScanOptions, ScanRange, ShardId};
 use flotilla_e2e::cluster::{Cluster, secure};
 use flotilla_env::Credentials;
+use flotilla_proto::export_v1::export_service_client::ExportServiceClient;
+use flotilla_proto::export_v1::{BeginRequest, RenewRequest};
 use flotilla_proto::v1::GetRequest;
 use flotilla_types::keys::database_prefix;
 
@@ -95,6 +97,7 @@ async fn database_is_apart_from_other_databases_roles_and_apis() {
     cluster.flotilla_as(&["--token", &token], &["export", "-"]).await.expect(5, &["--database 2 --read"]);
 
     check_key_sets_need_an_admin(&cluster, &token).await;
+    check_checkpoint_of_another_user_is_refused(&cluster, &token).await;
     check_share_of_patterns(&cluster, &token).await;
     check_script_lists_only_readable_keys(&mut ada).await;
     check_limit_of_listing_script(&mut root).await;
@@ -130,6 +133,18 @@ async fn check_limit_of_listing_script(root: &mut Connection) {
 }
 
 /// A key set has the counts of all databases, and tells whether a key with a chosen prefix is locked.
+async fn check_checkpoint_of_another_user_is_refused(cluster: &Cluster, token: &str) {
+    let mut root = ExportServiceClient::new(cluster.service(1));
+    let config = cluster.config(&cluster.client().await).await;
+    let gid = config.owners().next().expect("there are shards").1.get();
+    let begun = root.begin(BeginRequest { gid, ..BeginRequest::default() }).await.expect("a response");
+    let release = RenewRequest { checkpoint: begun.get_ref().checkpoints[0].id, release: true };
+    let mut user = ExportServiceClient::new(cluster.service_with_token(1, token));
+    let status = user.renew(release).await.expect_err("the checkpoint is root's");
+    assert_eq!(status.code(), tonic::Code::PermissionDenied, "{status:?}");
+    root.renew(release).await.expect("its owner may release it");
+}
+
 async fn check_key_sets_need_an_admin(cluster: &Cluster, token: &str) {
     let credentials = Credentials { tls: Some(cluster.anonymous_tls()), token: token.parse().ok() };
     let options = ClientOptions::new(cluster.endpoints());
