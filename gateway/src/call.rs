@@ -53,7 +53,9 @@ impl Call {
     /// # Errors
     /// [`Reason::Overloaded`] if the connection or the node has no memory for it within a second.
     pub async fn acquire_request_memory(&self, bytes: usize) -> Result<Option<MemoryPermit>, Error> {
-        self.wait_for_memory(bytes, self.deadline()).await?;
+        if !self.quota.has_memory(bytes) {
+            self.wait_for_memory(bytes, self.deadline()).await?;
+        }
         Ok(self.quota.acquire_memory(bytes))
     }
 
@@ -64,7 +66,7 @@ impl Call {
 
     pub(crate) async fn wait_for_memory(&self, bytes: usize, deadline: Instant) -> Result<(), Error> {
         if self.quota.has_memory(bytes)
-            || timeout_at(deadline, self.quota.wait_for_memory(bytes)).await == Ok(true)
+            || Box::pin(timeout_at(deadline, self.quota.wait_for_memory(bytes))).await == Ok(true)
         {
             return Ok(());
         }
@@ -96,7 +98,7 @@ impl Call {
         if let Some(permit) = permit.as_mut().now_or_never() {
             return Ok(permit);
         }
-        timeout_at(deadline, permit).await.map_err(|_| {
+        Box::pin(timeout_at(deadline, permit)).await.map_err(|_| {
             let message = format!(
                 "the request waited for earlier ones until its deadline, because a connection runs at most {} \
                  of its kind at a time: send fewer at a time, and retry",

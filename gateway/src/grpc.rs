@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_proto::v1;
 use flotilla_proto::v1::kv_server::{Kv, KvServer, SERVICE_NAME};
+use flotilla_server::grpc_timeout;
 use flotilla_server::metrics::{Operation, Outcome, RequestTimer};
 use flotilla_server::quota::MemoryPermit;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
@@ -29,8 +30,6 @@ const PREFIX_BYTES: usize = 5;
 /// why it failed and whether it had an effect. Within them, it is a tenth of the timeout.
 const DEADLINE_MARGIN_MIN: Duration = Duration::from_millis(2);
 const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(250);
-/// The longest timeout that is not shortened. It keeps the deadline from overflowing.
-const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The service `flotilla.v1.Kv`. Cheap to clone.
 ///
@@ -104,8 +103,7 @@ fn operation(path: &str) -> Option<Operation> {
 /// [`Call`], and with a body that fails if it goes on after that message.
 async fn admit(request: http::Request<Body>) -> Result<(http::Request<Body>, Option<MemoryPermit>), Error> {
     let (mut parts, mut body) = request.into_parts();
-    let timeout = parts.headers.get("grpc-timeout").and_then(|value| parse_timeout(value.to_str().ok()?));
-    let deadline = timeout.map(|timeout| Instant::now() + without_margin(timeout));
+    let deadline = grpc_timeout::of(&parts.headers).map(|timeout| Instant::now() + without_margin(timeout));
     let call = Call { deadline, ..Call::from_extensions(&parts.extensions)? };
     let mut head = Bytes::new();
     let length = loop {
@@ -138,21 +136,6 @@ async fn admit(request: http::Request<Body>) -> Result<(http::Request<Body>, Opt
     let head = stream::once(ready(Ok(http_body::Frame::data(head))));
     let body = StreamBody::new(head.chain(BodyStream::new(Limited::new(body, rest))));
     Ok((http::Request::from_parts(parts, Body::new(body)), permit))
-}
-
-/// Parses the value of `grpc-timeout`: up to eight digits and a unit.
-fn parse_timeout(text: &str) -> Option<Duration> {
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let unit = match unit {
-        "H" => Duration::from_secs(3600),
-        "M" => Duration::from_secs(60),
-        "S" => Duration::from_secs(1),
-        "m" => Duration::from_millis(1),
-        "u" => Duration::from_micros(1),
-        "n" => Duration::from_nanos(1),
-        _ => return None,
-    };
-    Some(unit.saturating_mul(digits.parse().ok()?).min(TIMEOUT_MAX))
 }
 
 fn without_margin(timeout: Duration) -> Duration {
@@ -294,13 +277,15 @@ mod tests {
 
     #[test]
     fn operation_ends_shortly_before_the_grpc_deadline() {
-        let allowed = |text| parse_timeout(text).map(|timeout| without_margin(timeout).as_micros());
+        let allowed = |text: &str| {
+            let request = http::Request::builder().header("grpc-timeout", text).body(()).expect("a request");
+            grpc_timeout::of(request.headers()).map(|timeout| without_margin(timeout).as_micros())
+        };
         assert_eq!(allowed("1S"), Some(900_000));
         assert_eq!(allowed("1M"), Some(59_750_000));
         assert_eq!(allowed("10m"), Some(8_000));
         assert_eq!(allowed("1000u"), Some(500));
         assert_eq!(allowed("0n"), Some(0));
-        assert_eq!(parse_timeout("99999999H"), Some(TIMEOUT_MAX));
         assert_eq!(["", "S", "5", "-1S", "5é"].map(allowed), [None; 5]);
     }
 

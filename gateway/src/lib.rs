@@ -36,6 +36,7 @@ mod gateway;
 mod grpc;
 pub mod http;
 mod key_sets;
+mod large_keys;
 mod load;
 mod lock;
 mod network;

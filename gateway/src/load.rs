@@ -157,6 +157,6 @@ impl Gateway {
         let get = &get;
         let send =
             |client: Client| async move { client.execute(Op { kind: Some(Kind::Get(get.clone())) }).await };
-        self.read(call, Memory::Preferred, send, |reply| reply.value.as_ref()).await
+        self.read(call, &get.key, Memory::Preferred, send, |reply| reply.value.as_ref()).await
     }
 }

@@ -13,14 +13,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{Request, State};
-use axum::middleware::{Next, from_fn_with_state};
-use axum::response::Response;
 use bytes::Bytes;
 use flotilla_env::Environment;
 use flotilla_env::connections::{ADDRESS_METADATA, NODE_METADATA, misdirected};
 use flotilla_env::keepalive::ProgressReporter;
-use flotilla_env::net::{ConnectionClass, Network, connect_failure, is_connection_refused};
+use flotilla_env::net::{
+    ConnectionClass, Network, ResponseFuture, Routes, connect_failure, is_connection_refused, respond,
+};
 use flotilla_proto::ctrl_v1::{NodeRecord, Registry};
 use flotilla_proto::identity::{BOOTSTRAP_METADATA, format_bootstrap_id, other_bootstrap_status};
 use flotilla_proto::relay::{
@@ -32,7 +31,7 @@ use flotilla_server::auth::Caller;
 use flotilla_server::quota::{ClientQuota, RELAYED_CALLS_MAX};
 use flotilla_types::NodeId;
 use flotilla_types::shares::ResourceKind;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
@@ -41,10 +40,12 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::service::Routes;
 use tower::ServiceExt;
 
 use crate::recipients::Recipients;
+
+type Request = http::Request<Body>;
+type Response = http::Response<Body>;
 
 /// The maximum number of frames of one response that are read ahead.
 const FRAMES_MAX: usize = 64;
@@ -56,7 +57,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(200);
 
 /// What a node needs in order to relay calls.
-#[derive(Clone)]
 pub struct Relay {
     /// The id of this node.
     pub node: NodeId,
@@ -68,8 +68,8 @@ pub struct Relay {
     pub stop: CancellationToken,
 }
 
-/// The state of the relay on one port.
-struct PortRelay {
+/// The relay on one port.
+pub struct PortRelay {
     relay: Relay,
     port: Port,
     /// The calls of the peer port, which those of clients must not crowd out.
@@ -78,14 +78,6 @@ struct PortRelay {
 }
 
 impl Relay {
-    /// Returns the `routes` of `port`, which now relay the calls that ask for it. The result must be put
-    /// behind access control, which supplies the [`Caller`].
-    pub fn wrap(self, port: Port, routes: Routes) -> Routes {
-        let peer_calls = Resource::counted_as(ResourceKind::RelayedCalls, RELAYED_CALLS_MAX);
-        let state = Arc::new(PortRelay { relay: self, port, peer_calls, recipients: Recipients::default() });
-        routes.into_axum_router().layer(from_fn_with_state(state, route)).into()
-    }
-
     /// Sends `request` to the peer port of `target`.
     async fn forward(&self, target: &NodeRecord, state: &PortRelay, request: Request) -> Response {
         let own = self.node;
@@ -153,7 +145,7 @@ impl Relay {
         };
         // A response that is only a status must remain one frame.
         if head.headers.contains_key("grpc-status") {
-            return marked(RELAYED, Response::from_parts(head, axum::body::Body::empty()));
+            return marked(RELAYED, Response::from_parts(head, Body::empty()));
         }
         let (sender, mut frames) = mpsc::channel(FRAMES_MAX);
         let reading = self.env.spawner.run(async move {
@@ -171,45 +163,54 @@ impl Relay {
             std::future::ready(result.err().map(error_trailers))
         });
         let frames = stream::poll_fn(move |cx| frames.poll_recv(cx)).map(Ok).chain(error);
-        marked(RELAYED, Response::from_parts(head, axum::body::Body::new(StreamBody::new(frames))))
+        marked(RELAYED, Response::from_parts(head, Body::new(StreamBody::new(frames))))
     }
 }
 
-async fn route(State(state): State<Arc<PortRelay>>, mut request: Request, next: Next) -> Response {
-    let Some(address) = request.headers_mut().remove(RELAY_TO_METADATA) else {
-        return next.run(request).await;
-    };
-    // A health check needs no credentials, so anyone could use up the relay with it.
-    if !request.uri().path().starts_with("/flotilla.") {
-        return Status::unimplemented("only Flotilla's own services can be relayed").into_http();
+impl PortRelay {
+    /// Creates the relay of `port`.
+    pub fn new(relay: Relay, port: Port) -> Arc<Self> {
+        let peer_calls = Resource::counted_as(ResourceKind::RelayedCalls, RELAYED_CALLS_MAX);
+        Arc::new(Self { relay, port, peer_calls, recipients: Recipients::default() })
     }
-    // Any node serves these. At the target, they would take the quota that all relayed users have in common.
-    let is_for_gateway = request.uri().path().starts_with("/flotilla.v1.Kv/");
-    let headers = request.headers_mut();
-    // These describe the first hop.
-    headers.remove(ADDRESS_METADATA);
-    headers.remove(NODE_METADATA);
-    let relay = &state.relay;
-    let registry = (relay.registry)();
-    let is_holder = |record: &&NodeRecord| match state.port {
-        Port::Peer => address == record.peer_address,
-        _ => address == record.address,
-    };
-    let holders: Vec<&NodeRecord> = registry.nodes.iter().filter(is_holder).collect();
-    if holders.iter().any(|record| is_for_gateway || record.node == relay.node.get()) {
-        return marked(RELAYED, next.run(request).await);
+
+    /// Relays `request` if it asks for another node, and otherwise passes it to `services`. It must have
+    /// passed access control, which supplies the [`Caller`].
+    pub fn serve(self: &Arc<Self>, mut request: Request, services: &Routes) -> ResponseFuture {
+        let Some(address) = request.headers_mut().remove(RELAY_TO_METADATA) else {
+            return services.serve(request);
+        };
+        // A health check needs no credentials, so anyone could use up the relay with it.
+        if !request.uri().path().starts_with("/flotilla.") {
+            return respond(Status::unimplemented("only Flotilla's own services can be relayed").into_http());
+        }
+        // Any node serves these. At the target, they would take the quota that all relayed users share.
+        let is_for_gateway = request.uri().path().starts_with("/flotilla.v1.Kv/");
+        let headers = request.headers_mut();
+        // These describe the first hop.
+        headers.remove(ADDRESS_METADATA);
+        headers.remove(NODE_METADATA);
+        let relay = &self.relay;
+        let registry = (relay.registry)();
+        let is_holder = |record: &&NodeRecord| match self.port {
+            Port::Peer => address == record.peer_address,
+            _ => address == record.address,
+        };
+        let holders: Vec<&NodeRecord> = registry.nodes.iter().filter(is_holder).collect();
+        if holders.iter().any(|record| is_for_gateway || record.node == relay.node.get()) {
+            return Box::pin(services.serve(request).map_ok(|response| marked(RELAYED, response)));
+        }
+        let Some(target) = self.recipients.choose(&holders, headers).cloned() else {
+            let message = format!("node {} knows no node that advertises this address", relay.node);
+            return respond(failure(UNREACHABLE, message));
+        };
+        // The second hop carries this node's bootstrap id, so the target cannot check the caller's.
+        if headers.get(BOOTSTRAP_METADATA).is_some_and(|id| *id != format_bootstrap_id(registry.bootstrap)) {
+            return respond(misdirected(other_bootstrap_status(registry.bootstrap)).into_http());
+        }
+        let state = self.clone();
+        Box::pin(async move { Ok(state.relay.forward(&target, &state, request).await) })
     }
-    let Some(target) = state.recipients.choose(&holders, headers) else {
-        return failure(
-            UNREACHABLE,
-            format!("node {} knows no node that advertises this address", relay.node),
-        );
-    };
-    // The second hop carries this node's bootstrap id, so the target cannot check the caller's.
-    if headers.get(BOOTSTRAP_METADATA).is_some_and(|id| *id != format_bootstrap_id(registry.bootstrap)) {
-        return misdirected(other_bootstrap_status(registry.bootstrap)).into_http();
-    }
-    Box::pin(relay.forward(target, &state, request)).await
 }
 
 /// Reports the progress of slow transfers between this node and `target` to the caller, whose timeouts would

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Environment;
-use flotilla_env::net::Listener;
+use flotilla_env::net::{Listener, Routes};
 use flotilla_env::pausable_process::Process;
 use flotilla_node_backup::BackupContext;
 use flotilla_node_base::controller::topology::check_cluster_version;
@@ -32,7 +32,6 @@ use tokio::io::DuplexStream;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tonic::service::Routes;
 use tracing::info;
 
 use crate::server::Servers;
@@ -274,6 +273,11 @@ impl Node {
     /// Returns the load of the node's shards.
     pub fn loads(&self) -> &LoadTracker {
         &self.context.loads
+    }
+
+    /// Returns the measurements of the node's CPU use.
+    pub fn cpu(&self) -> &flotilla_node_data::load::CpuUsage {
+        &self.context.cpu
     }
 
     /// Returns the replicas that the node hosts.

@@ -10,13 +10,17 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::body::Body;
 use tonic::client::GrpcService;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::{Body as HttpBody, BoxFuture, StdError, http};
 use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 
 use crate::codec;
 use crate::schema::RpcMessage;
+
+/// The size of the two buffers that tonic allocates for each call. They grow to fit the message, and a
+/// decoded value keeps its buffer, so tonic's 8 KiB would mostly be waste.
+const BUFFER_BYTES: usize = 512;
 
 /// A decoded message.
 pub(crate) struct Incoming(Box<dyn Any + Send + Sync>);
@@ -72,6 +76,10 @@ impl Encoder for ErasedCodec {
         encode(buffer);
         Ok(())
     }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, BUFFER_BYTES)
+    }
 }
 
 impl Decoder for ErasedCodec {
@@ -80,6 +88,10 @@ impl Decoder for ErasedCodec {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Incoming>, Status> {
         (self.decode)(buffer).map(Some)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, BUFFER_BYTES)
     }
 }
 

@@ -1,11 +1,11 @@
 //! Misspelled and empty environment variables, and nodes with another protocol version or wording.
 
 use flotilla_env::Environment;
+use flotilla_env::net::{Routes, respond};
 use flotilla_proto::identity::{PROTOCOL_METADATA, Rejection, check_protocol};
 use flotilla_server::{Port, grpc_server};
 use tonic::Status;
 use tonic::codegen::http::HeaderMap;
-use tonic::service::Routes;
 
 use super::{
     CLOSED_ENDPOINT, EXIT_FAILURE, EXIT_UNREACHABLE, EXIT_USAGE, assert_fails, decode_output, flotilla,
@@ -44,14 +44,12 @@ fn misspelled_backup_key_is_refused_even_beside_a_credentials_file() {
 
 /// Starts a server that refuses every call with the status that `refuse` returns, and returns its address.
 async fn refusing_server(refuse: impl Fn(&HeaderMap) -> Status + Clone + Send + Sync + 'static) -> String {
-    let respond =
-        move |headers: HeaderMap| std::future::ready(refuse(&headers).into_http::<tonic::body::Body>());
     let env = Environment::real();
     let listener = grpc_server::bind(&env, ([127, 0, 0, 1], 0).into(), Port::Client, Default::default())
         .await
         .expect("a free port");
     let address = listener.address().to_string();
-    let routes = Routes::from(Routes::default().into_axum_router().fallback(respond));
+    let routes = Routes::from_fn(move |request| respond(refuse(request.headers()).into_http()));
     tokio::spawn(listener.serve(routes, env.spawner.token().clone()));
     address
 }

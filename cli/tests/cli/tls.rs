@@ -6,14 +6,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use flotilla_env::Environment;
 use flotilla_env::connections::{NODE_METADATA, with_metadata};
-use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_env::net::{ConnectionClass, GrpcService, Routes, respond};
 use flotilla_env::tls::{Certificate, Tls};
 use flotilla_proto::ctrl_v1::GetStatusRequest;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_server::{Port, grpc_server};
 use tonic::Status;
-use tonic::codegen::http::Extensions;
-use tonic::service::Routes;
 
 use super::cert::Certs;
 use super::{CLOSED_ENDPOINT, EXIT_FAILURE, assert_fails};
@@ -32,13 +30,13 @@ impl Stub {
             .expect("a free port");
         let stub = Self { address: listener.address().to_string(), calls: Arc::default() };
         let calls = stub.calls.clone();
-        let respond = move |extensions: Extensions| async move {
+        let routes = Routes::from_fn(move |request| {
             calls.fetch_add(1, Ordering::SeqCst);
-            let caller = extensions.get::<Certificate>().map(|it| format!("{}, {}", it.subject, it.serial));
+            let caller =
+                request.extensions().get::<Certificate>().map(|it| format!("{}, {}", it.subject, it.serial));
             let message = format!("served {}", caller.as_deref().unwrap_or("anonymous"));
-            Status::not_found(message).into_http::<tonic::body::Body>()
-        };
-        let routes = Routes::from(Routes::default().into_axum_router().fallback(respond));
+            respond(Status::not_found(message).into_http())
+        });
         tokio::spawn(listener.serve(routes, env.spawner.token().clone()));
         stub
     }

@@ -70,7 +70,7 @@ async fn foreign_grpc_server_is_not_flotilla() {
         .unwrap();
     let address = listener.address().to_string();
     let stop = env.spawner.token().clone();
-    tokio::spawn(listener.serve(tonic::service::Routes::default(), stop));
+    tokio::spawn(listener.serve(flotilla_env::net::Routes::default(), stop));
     let error = connect_error(&address).await;
     assert_eq!(error.kind(), ErrorKind::NotFlotilla, "{error}");
 }

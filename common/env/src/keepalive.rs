@@ -24,7 +24,6 @@ use flotilla_tls::Socket;
 use futures::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
-use tonic::transport::server::Connected;
 
 use crate::connections::ADDRESS_METADATA;
 use crate::net::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
@@ -184,6 +183,11 @@ impl<S: Socket> KeepaliveSocket<S> {
             read_ahead: Vec::new(),
             timer: Box::pin(sleep_until(now)),
         }
+    }
+
+    /// Returns the reporter through which the handlers of the connection's calls report progress.
+    pub fn reporter(&self) -> Arc<ProgressReporter> {
+        self.reporter.clone()
     }
 
     fn on_read(&mut self, mut bytes: &[u8]) {
@@ -347,14 +351,6 @@ impl<S: Socket> AsyncWrite for KeepaliveSocket<S> {
 
     fn is_write_vectored(&self) -> bool {
         self.socket.is_write_vectored()
-    }
-}
-
-impl<S: Connected> Connected for KeepaliveSocket<S> {
-    type ConnectInfo = (S::ConnectInfo, Arc<ProgressReporter>);
-
-    fn connect_info(&self) -> Self::ConnectInfo {
-        (self.socket.connect_info(), self.reporter.clone())
     }
 }
 

@@ -24,6 +24,7 @@ pub mod net;
 pub mod pausable_process;
 pub mod progress;
 pub mod rng;
+mod routes;
 
 use std::future::Future;
 use std::sync::Arc;

@@ -23,7 +23,6 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
-use tonic::service::Routes;
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
@@ -32,6 +31,7 @@ use crate::connections::{Connections, NODE_METADATA};
 use crate::dns;
 use crate::keepalive::{KeepaliveSocket, Remote};
 use crate::progress::TRANSFER_TIME_MAX;
+pub use crate::routes::{GrpcServer, ResponseFuture, Routes, respond};
 
 /// A type-erased transport error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -84,7 +84,7 @@ pub enum ConnectionClass {
     Watch,
 }
 
-/// A failure to parse an address, bind it or serve on it.
+/// A failure to parse an address or to bind it.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
     /// The address is not of the form `host:port`.
@@ -105,15 +105,6 @@ pub enum NetworkError {
         #[source]
         source: io::Error,
     },
-    /// The server ended with an error.
-    #[error("the gRPC server on {address} failed")]
-    Serve {
-        /// The server's address.
-        address: SocketAddr,
-        /// The server's error.
-        #[source]
-        source: BoxError,
-    },
 }
 
 /// A bound socket that does not serve yet. Binding is a separate step so that a node can learn its port
@@ -126,7 +117,7 @@ pub trait Listener: Send {
     /// Serves `routes` until `stop` is cancelled, then lets requests in flight finish.
     ///
     /// # Errors
-    /// Returns [`NetworkError::Serve`] if the server fails.
+    /// Returns [`NetworkError::Listen`] if a simulated address is in use.
     async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError>;
 }
 

@@ -43,6 +43,11 @@ impl Process {
         CURRENT.get()
     }
 
+    /// Returns whether this is a simulated process, which must not depend on real time or other threads.
+    pub fn is_simulated(self) -> bool {
+        self.0.is_some()
+    }
+
     /// Returns the resident memory of the real process. A simulated one has none, so that runs repeat.
     pub fn resident_bytes(self) -> Option<u64> {
         if self.0.is_some() { None } else { flotilla_resources::platform::resident_bytes() }

@@ -40,8 +40,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_stream::Stream;
-use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
-use tonic::transport::server::Connected;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::http_server::{Handling, ProgressTracker};
 use crate::owner::{self, Refusal};
@@ -422,8 +421,6 @@ pub struct Connection {
     handshake: Option<Handshake>,
     /// Set only on the HTTP port.
     pub(crate) handling: Option<Arc<Handling>>,
-    /// Set only on the gRPC ports, to learn when the connection has ended.
-    pub(crate) on_drop: Option<DropGuard>,
 }
 
 /// A handshake in progress.
@@ -486,7 +483,6 @@ impl Connection {
             evicted,
             handshake,
             handling: None,
-            on_drop: None,
         }
     }
 
@@ -503,6 +499,10 @@ impl Connection {
     /// Returns the address to which the client connected.
     pub fn local_address(&self) -> Option<SocketAddr> {
         self.local_address
+    }
+
+    pub(crate) fn info(&self) -> ConnectionInfo {
+        ConnectionInfo { quota: self.permit.quota.clone(), certificate: self.certificate.clone() }
     }
 
     // Restarts the timeout of an HTTP connection if `is_progress` returns true.
@@ -606,27 +606,18 @@ impl AsyncWrite for Connection {
 }
 
 /// What the requests of one connection have in common.
-#[derive(Clone)]
-pub struct ConnectionInfo {
+pub(crate) struct ConnectionInfo {
     pub(crate) quota: ClientQuota,
     certificate: Option<Certificate>,
 }
 
 impl ConnectionInfo {
     /// Adds the quota and the client's certificate to the extensions of a request.
-    pub(crate) fn add_to(self, extensions: &mut http::Extensions) {
-        extensions.insert(self.quota);
-        if let Some(certificate) = self.certificate {
-            extensions.insert(certificate);
+    pub(crate) fn add_to(&self, extensions: &mut http::Extensions) {
+        extensions.insert(self.quota.clone());
+        if let Some(certificate) = &self.certificate {
+            extensions.insert(certificate.clone());
         }
-    }
-}
-
-impl Connected for Connection {
-    type ConnectInfo = ConnectionInfo;
-
-    fn connect_info(&self) -> Self::ConnectInfo {
-        ConnectionInfo { quota: self.permit.quota.clone(), certificate: self.certificate.clone() }
     }
 }
 
@@ -678,7 +669,7 @@ mod tests {
             client.write_all(&[7; GRPC_LIMITS.handshake_bytes]).await.expect("write");
             connection.read_exact(&mut [0; GRPC_LIMITS.handshake_bytes]).await.expect("read the preface");
         }
-        user.connect_info().quota.set_authenticated();
+        user.quota().set_authenticated();
         for _ in 0..20 {
             drop(pair(&mut acceptor).await);
         }
@@ -688,7 +679,7 @@ mod tests {
         anonymous.write_u8(1).await.expect("nothing is evicted below the limit");
 
         assert!(acceptor.evict() && !acceptor.evict(), "only the anonymous connection is evictable");
-        anonymous.connect_info().quota.set_authenticated();
+        anonymous.quota().set_authenticated();
         assert!(anonymous.write_u8(1).await.is_err(), "a connection without a permit must not stay open");
         user.write_u8(1).await.expect("the connection is still open");
     }

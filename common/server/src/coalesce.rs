@@ -17,7 +17,6 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 use flotilla_env::tls::Socket;
 use futures::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tonic::transport::server::Connected;
 
 /// The most that a connection buffers, which is one TLS record. Larger writes are not copied.
 const BUFFER_BYTES_MAX: usize = 16 * 1024;
@@ -138,14 +137,6 @@ impl<S: Socket> AsyncWrite for CoalescingSocket<S> {
 
     fn is_write_vectored(&self) -> bool {
         self.socket.is_write_vectored()
-    }
-}
-
-impl<S: Connected> Connected for CoalescingSocket<S> {
-    type ConnectInfo = S::ConnectInfo;
-
-    fn connect_info(&self) -> Self::ConnectInfo {
-        self.socket.connect_info()
     }
 }
 

@@ -1,38 +1,42 @@
-//! The server on a node's two gRPC ports.
+//! The server on a node's gRPC ports: hyper's HTTP/2, and the limits on each connection's calls.
 
-use std::io;
+use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotilla_env::Environment;
 use flotilla_env::keepalive::{KeepaliveSocket, ProgressReporter, Remote};
 use flotilla_env::net::{
-    CONNECTION_WINDOW_BYTES, FRAME_BYTES, Listener, NetworkError, SERVER_KEEPALIVE_INTERVAL,
-    STREAM_WINDOW_BYTES,
+    CONNECTION_WINDOW_BYTES, FRAME_BYTES, Listener, NetworkError, ResponseFuture, Routes,
+    SERVER_KEEPALIVE_INTERVAL, STREAM_WINDOW_BYTES, respond,
 };
 use flotilla_env::progress::TRANSFER_TIME_MAX;
 use flotilla_env::tls::Tls;
 use flotilla_proto::not_applied;
 use flotilla_proto::v1::ErrorReason;
-use futures::future::{Either, ready};
-use futures::{StreamExt, TryFutureExt, stream};
-use http_body_util::BodyExt;
+use futures::StreamExt;
+use http::{Request, Response};
+use http_body::Frame;
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
-use tokio::sync::Notify;
-use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::sync::SetOnce;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Status;
 use tonic::body::Body;
-use tonic::service::Routes;
-use tonic::transport::Server;
-use tower::ServiceExt;
-use tower::util::MapRequestLayer;
 
 use crate::accept::{Acceptor, Connection, ConnectionInfo};
 use crate::coalesce::CoalescingSocket;
 use crate::quota::{ClientQuota, Footprint, NodeQuota};
-use crate::{Port, gzip, request_memory};
+use crate::short_calls::{CallExecutor, is_short_method};
+use crate::{Port, grpc_timeout, gzip, request_memory};
 
 /// The maximum number of concurrent calls on one connection; further calls wait. Two nodes keep a few streams
 /// open for each group that both host, and a cluster has at most 1024 groups.
@@ -85,12 +89,12 @@ impl Listener for SimulatedListener {
 
     async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
         let SimulatedListener { listener, quota } = *self;
-        let add_extensions = MapRequestLayer::new(move |mut request: axum::extract::Request| {
+        let routes = Routes::from_fn(move |mut request| {
             request.extensions_mut().insert(Simulated);
             request.extensions_mut().insert(quota.connect());
-            request
+            routes.serve(request)
         });
-        listener.serve(routes.into_axum_router().layer(add_extensions).into(), stop).await
+        listener.serve(routes, stop).await
     }
 }
 
@@ -109,116 +113,198 @@ impl Listener for TcpGrpcListener {
     }
 
     async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
-        let TcpGrpcListener { socket, address, tls, quota, port } = *self;
-        let window_divisor = if port == Port::Peer {
-            1
-        } else {
-            FULL_WINDOWS_LIMIT_BYTES.div_ceil(quota.limit_bytes()) as u32
-        };
-        // Even a refused call takes memory for a moment, so a small node also accepts fewer at a time.
-        let streams_max =
-            (CONCURRENT_STREAMS_MAX / (window_divisor * window_divisor)).max(CONCURRENT_STREAMS_MIN);
-        let server = Server::builder()
-            .http2_keepalive_interval(Some(SERVER_KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(TRANSFER_TIME_MAX))
-            .initial_stream_window_size(STREAM_WINDOW_BYTES / window_divisor)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES / window_divisor)
-            .max_frame_size(FRAME_BYTES)
-            .max_concurrent_streams(streams_max)
-            // The calls that time out while this process is stalled arrive together with their resets. By
-            // default, 20 of those close the connection. Each costs no more than an open call.
-            .http2_max_pending_accept_reset_streams(Some(CONCURRENT_STREAMS_MAX as usize));
+        let TcpGrpcListener { socket, tls, quota, port, .. } = *self;
+        let limit_bytes = quota.limit_bytes();
         let mut acceptor = Acceptor::new(socket, port, tls, quota);
-        let routes = routes.prepare();
-        let mut connections = JoinSet::new();
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => break,
-                Some(Ok(connection)) = acceptor.next() => {
-                    let stop = stop.child_token();
-                    connections.spawn(serve_connection(server.clone(), connection, routes.clone(), port, stop));
-                }
-                Some(joined) = connections.join_next() => {
-                    if let Ok(Err(source)) = joined {
-                        return Err(NetworkError::Serve { address, source: source.into() });
-                    }
-                }
-            }
+        let connections = TaskTracker::new();
+        // The connections shut down gracefully also if this future is dropped.
+        let stop = stop.child_token();
+        let _stop_on_drop = stop.clone().drop_guard();
+        while let Some(Some(Ok(connection))) = stop.run_until_cancelled(acceptor.next()).await {
+            let serving = serve_connection(connection, port, limit_bytes, routes.clone(), stop.child_token());
+            connections.spawn(Box::pin(serving));
         }
         drop(acceptor);
-        while connections.join_next().await.is_some() {}
+        connections.close();
+        connections.wait().await;
         Ok(())
     }
 }
 
+/// Returns the HTTP/2 settings of `port` on a node with a memory limit of `limit_bytes`.
+fn http2_builder(executor: CallExecutor, port: Port, limit_bytes: usize) -> http2::Builder<CallExecutor> {
+    let window_divisor =
+        if port == Port::Peer { 1 } else { FULL_WINDOWS_LIMIT_BYTES.div_ceil(limit_bytes) as u32 };
+    // Even a refused call takes memory for a moment, so a small node also accepts fewer at a time.
+    let streams_max =
+        (CONCURRENT_STREAMS_MAX / (window_divisor * window_divisor)).max(CONCURRENT_STREAMS_MIN);
+    let mut builder = http2::Builder::new(executor);
+    builder
+        .timer(TokioTimer::new())
+        .keep_alive_interval(SERVER_KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(TRANSFER_TIME_MAX)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES / window_divisor)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES / window_divisor)
+        .max_frame_size(FRAME_BYTES)
+        .max_concurrent_streams(streams_max)
+        // The calls that time out while this process is stalled arrive together with their resets. By
+        // default, 20 of those close the connection. Each costs no more than an open call.
+        .max_pending_accept_reset_streams(CONCURRENT_STREAMS_MAX as usize)
+        // A late frame of a call that has ended counts as an error, and by default the 1025th in the life of
+        // a connection closes it.
+        .max_local_error_reset_streams(None::<usize>)
+        .auto_date_header(false);
+    builder
+}
+
 /// Serves one connection until it ends. If `stop` is cancelled or the [fence](crate::fence) demands it, the
-/// client gets a `GOAWAY`, and its open calls go on. tonic can send that only to all connections of a server,
-/// so each connection has its own.
+/// client gets a `GOAWAY`, and its open calls go on.
 async fn serve_connection(
-    server: Server,
-    mut connection: Connection,
-    routes: Routes,
+    connection: Connection,
     port: Port,
+    limit_bytes: usize,
+    routes: Routes,
     stop: CancellationToken,
-) -> Result<(), tonic::transport::Error> {
-    connection.on_drop = Some(stop.clone().drop_guard());
-    let quota = connection.quota().clone();
-    let gateway_called = Arc::new(Notify::new());
-    let called = gateway_called.clone();
-    let fenced = async move {
-        called.notified().await;
-        sleep(CONNECTION_TIME_MIN).await;
-        quota.fence().begun().await;
+) {
+    let info = connection.info();
+    let remote = if port == Port::Peer {
+        info.quota.set_peer();
+        Remote::Node
+    } else {
+        Remote::Client
     };
-    let service = tower::service_fn(move |mut request: http::Request<Body>| {
-        if GATEWAY_PATHS.iter().any(|prefix| request.uri().path().starts_with(prefix)) {
-            gateway_called.notify_one();
+    let socket = KeepaliveSocket::new(connection, remote, || {});
+    let calls = &ConnectionCalls {
+        port,
+        info,
+        reporter: socket.reporter(),
+        routes,
+        executor: CallExecutor::default(),
+        gateway_called: SetOnce::new(),
+    };
+    let fenced = async {
+        calls.gateway_called.wait().await;
+        sleep(CONNECTION_TIME_MIN).await;
+        calls.info.quota.fence().begun().await;
+    };
+    let service =
+        hyper::service::service_fn(|request: Request<Incoming>| calls.serve(request.map(Body::new)));
+    let serving = http2_builder(calls.executor.clone(), port, limit_bytes)
+        .serve_connection(TokioIo::new(CoalescingSocket::new(socket)), service);
+    let mut serving = pin!(serving);
+    let until_closed = async {
+        tokio::select! {
+            biased;
+            result = &mut serving => result,
+            _ = stop.run_until_cancelled(fenced) => {
+                serving.as_mut().graceful_shutdown();
+                serving.await
+            }
         }
-        let info = request.extensions_mut().remove::<(ConnectionInfo, Arc<ProgressReporter>)>();
-        let (info, reporter) = info.expect("the server adds it to every request");
-        reporter.identify_client(request.headers());
-        request.extensions_mut().insert(reporter);
-        let quota = info.quota.clone();
-        if port != Port::Peer && !quota.may_open_call() {
-            let status = tonic::Status::resource_exhausted(TOO_MANY_CALLS);
-            let refusal = not_applied(ErrorReason::Overloaded, status).into_http::<Body>();
-            return Either::Left(ready(Ok(refusal)));
+    };
+    if let Err(error) = calls.executor.drive(until_closed).await {
+        tracing::debug!(%error, "a gRPC connection failed");
+    }
+}
+
+/// What the calls of one connection have in common.
+struct ConnectionCalls {
+    port: Port,
+    info: ConnectionInfo,
+    reporter: Arc<ProgressReporter>,
+    routes: Routes,
+    executor: CallExecutor,
+    /// Set by the first call to one of [`GATEWAY_PATHS`].
+    gateway_called: SetOnce<()>,
+}
+
+impl ConnectionCalls {
+    /// Starts a call, which is cancelled if its response has not begun within its `grpc-timeout`.
+    fn serve(
+        &self,
+        request: Request<Body>,
+    ) -> impl Future<Output = Result<Response<TrackedBody>, Infallible>> + use<> {
+        let time_max = grpc_timeout::of(request.headers());
+        let (response, footprint) = self.start(request);
+        let quota = self.info.quota.clone();
+        async move {
+            let Ok(response) = match time_max {
+                Some(time_max) => timeout(time_max, response).await.unwrap_or_else(|_| Ok(timed_out())),
+                None => response.await,
+            };
+            Ok(response.map(|body| TrackedBody { body, quota, footprint }))
         }
-        info.add_to(request.extensions_mut());
-        // Other nodes bound what they send, and Raft must not wait for the memory of clients.
-        let footprint = (port != Port::Peer).then(|| quota.footprint());
-        if let Some(footprint) = &footprint {
-            request = gzip::decompress(request, &quota, footprint);
-            request = request_memory::meter(request, quota.clone(), footprint.clone());
+    }
+
+    /// Counts a call against the connection's quota, chooses its task, and passes it to the routes.
+    fn start(&self, mut request: Request<Body>) -> (ResponseFuture, Option<Arc<Footprint>>) {
+        let quota = &self.info.quota;
+        let path = request.uri().path();
+        if !self.gateway_called.initialized() && GATEWAY_PATHS.iter().any(|it| path.starts_with(it)) {
+            let _ = self.gateway_called.set(());
+        }
+        self.reporter.identify_client(request.headers());
+        if self.port != Port::Peer && !quota.may_open_call() {
+            let refusal = not_applied(ErrorReason::Overloaded, Status::resource_exhausted(TOO_MANY_CALLS));
+            return (respond(refusal.into_http()), None);
+        }
+        if is_short_method(path) && !gzip::is_compressed(&request) && !quota.moves_large_values() {
+            self.executor.mark_next_as_short();
         } else {
-            quota.set_peer();
+            // Only the relay uses it, which forwards no short call.
+            request.extensions_mut().insert(self.reporter.clone());
         }
-        let response = routes.clone().oneshot(request);
-        Either::Right(response.map_ok(|response| response.map(|body| track_body(body, quota, footprint))))
-    });
-    let remote = if port == Port::Peer { Remote::Node } else { Remote::Client };
-    let socket = CoalescingSocket::new(KeepaliveSocket::new(connection, remote, || {}));
-    // The server would shut down at the end of the stream.
-    let sockets = stream::iter([io::Result::Ok(socket)]).chain(stream::pending());
-    let shutdown = async move { stop.run_until_cancelled(fenced).await.unwrap_or_default() };
-    server.serve_with_incoming_shutdown(service, sockets, shutdown).await
+        self.info.add_to(request.extensions_mut());
+        // Other nodes bound what they send, and Raft must not wait for the memory of clients.
+        let footprint = (self.port != Port::Peer).then(|| quota.footprint());
+        if let Some(footprint) = &footprint {
+            request = gzip::decompress(request, quota, footprint);
+            request = request_memory::meter(request, quota.clone(), footprint.clone());
+        }
+        (self.routes.serve(request), footprint)
+    }
+}
+
+/// Returns the response to a call whose `grpc-timeout` has passed. tonic's clients know it by this form.
+fn timed_out() -> Response<Body> {
+    Status::cancelled(tonic::TimeoutExpired(()).to_string()).into_http()
 }
 
 /// Counts the frames of a response against `quota` until HTTP/2 has written them to the socket. An evicted
 /// connection writes nothing more, so its frames are dropped at once.
-fn track_body(body: Body, quota: ClientQuota, footprint: Option<Arc<Footprint>>) -> Body {
-    Body::new(body.map_frame(move |frame| {
-        if let Some((footprint, data)) = footprint.as_ref().zip(frame.data_ref()) {
-            footprint.record_message(data.len());
-        }
-        frame.map_data(|data| if quota.is_evicted() { bytes::Bytes::new() } else { quota.track(data) })
-    }))
+struct TrackedBody {
+    body: Body,
+    quota: ClientQuota,
+    footprint: Option<Arc<Footprint>>,
+}
+
+impl http_body::Body for TrackedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Self { body, quota, footprint } = self.get_mut();
+        let track = |data: Bytes| {
+            if let Some(footprint) = footprint {
+                footprint.record_message(data.len());
+            }
+            if quota.is_evicted() { Bytes::new() } else { quota.track(data) }
+        };
+        let frame = ready!(Pin::new(body).poll_frame(cx));
+        Poll::Ready(frame.map(|frame| Ok(frame?.map_data(track))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use flotilla_env::net::{ConnectionClass, GrpcService};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
+    use tower::ServiceExt;
 
     use super::*;
 
@@ -254,7 +340,7 @@ mod tests {
         let finish = CancellationToken::new();
         let finished = finish.clone();
         let routes = axum::Router::new().fallback(move || finished.clone().cancelled_owned());
-        tokio::spawn(listener.serve(routes.into(), CancellationToken::new()));
+        tokio::spawn(listener.serve(Routes::from_service(routes), CancellationToken::new()));
         let call = async |path: &str| {
             let length = u8::try_from(path.len()).expect("a short path");
             let headers = [&[0x83, 0x86, 4, length], path.as_bytes(), &[1, 1, b'a']].concat();
@@ -306,10 +392,83 @@ mod tests {
         read_response_without_goaway(&mut client, LAST_STREAM).await;
     }
 
+    /// Serves `routes` on a client port, and returns one connection to it.
+    async fn connect(routes: Routes) -> GrpcService {
+        let env = Environment::real();
+        let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+        let listener = bind(&env, any_port, Port::Client, Arc::default()).await.expect("a port");
+        let address = listener.address().to_string();
+        tokio::spawn(listener.serve(routes, CancellationToken::new()));
+        env.network.connect(&address, ConnectionClass::Client).expect("an address")
+    }
+
+    #[tokio::test]
+    async fn only_short_calls_with_small_values_run_in_the_task_of_their_connection() {
+        const GET: &str = "/flotilla.v1.Kv/Get";
+        let (sender, mut calls) = tokio::sync::mpsc::unbounded_channel();
+        let service = connect(Routes::from_fn(move |request| {
+            let connection = tokio::task::id();
+            let sender = sender.clone();
+            Box::pin(async move {
+                let quota = ClientQuota::from_extensions(request.extensions()).expect("a quota");
+                assert!(sender.send((tokio::task::id() == connection, quota)).is_ok());
+                Ok(Response::new(Body::empty()))
+            })
+        }))
+        .await;
+        let mut call = async |path: &str, encoding: &str| {
+            let request = Request::post(path).header("grpc-encoding", encoding).body(Body::empty());
+            service.clone().oneshot(request.expect("a request")).await.expect("a response");
+            calls.recv().await.expect("a call")
+        };
+        let (is_shared, quota) = call(GET, "identity").await;
+        assert!(is_shared);
+        for path in ["/flotilla.v1.Kv/Txn", "/flotilla.v1.Kv/Scan", "/flotilla.kv.v1.ShardKvService/Command"]
+        {
+            assert!(!call(path, "identity").await.0, "{path}");
+        }
+        assert!(!call(GET, "gzip").await.0);
+        let large_value = quota.acquire_memory(1 << 20);
+        assert!(!call(GET, "identity").await.0);
+        drop(large_value);
+        assert!(call(GET, "identity").await.0);
+    }
+
+    #[tokio::test]
+    async fn handler_is_dropped_at_the_timeout_of_its_call_and_when_the_client_cancels() {
+        let (sender, mut handlers) = tokio::sync::mpsc::unbounded_channel();
+        let routes = Routes::from_fn(move |_| {
+            let dropped = CancellationToken::new();
+            sender.send(dropped.clone()).expect("the test is running");
+            let guard = dropped.drop_guard();
+            Box::pin(async move {
+                let _guard = guard;
+                std::future::pending().await
+            })
+        });
+        let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+        let listener =
+            bind(&Environment::real(), any_port, Port::Client, Arc::default()).await.expect("a port");
+        let address = listener.address();
+        tokio::spawn(listener.serve(routes, CancellationToken::new()));
+        for path in ["/flotilla.v1.Kv/Get", "/flotilla.v1.Kv/Txn"] {
+            let length = u8::try_from(path.len()).expect("a short path");
+            let plain = [&[0x83, 0x86, 4, length], path.as_bytes(), &[1, 1, b'a']].concat();
+            let timed = [plain.as_slice(), b"\x00\x0cgrpc-timeout\x021m"].concat();
+            let mut client = TcpStream::connect(address).await.expect("connect");
+            let calls =
+                [frame(SETTINGS, 0, 0, &[]), frame(HEADERS, 5, 1, &plain), frame(HEADERS, 5, 3, &timed)];
+            client.write_all(&[PREFACE, &calls.concat()].concat()).await.expect("write");
+            read_response_without_goaway(&mut client, 3).await;
+            let open = handlers.recv().await.expect("a call");
+            assert!(handlers.recv().await.expect("a call").is_cancelled() && !open.is_cancelled());
+            client.write_all(&frame(RST_STREAM, 0, 1, &[0, 0, 0, 8])).await.expect("write");
+            timeout(Duration::from_secs(60), open.cancelled()).await.expect("the handler is dropped");
+        }
+    }
+
     #[tokio::test]
     async fn progress_that_a_handler_reports_reaches_the_caller() {
-        use flotilla_env::net::ConnectionClass;
-
         let env = Environment::real();
         let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
         let listener = bind(&env, any_port, Port::Client, Arc::default()).await.expect("a port");
@@ -318,7 +477,10 @@ mod tests {
             reporter.report();
             std::future::pending::<()>().await;
         };
-        tokio::spawn(listener.serve(axum::Router::new().fallback(handler).into(), CancellationToken::new()));
+        tokio::spawn(
+            listener
+                .serve(Routes::from_service(axum::Router::new().fallback(handler)), CancellationToken::new()),
+        );
         let service = env.network.connect(&address, ConnectionClass::Client).expect("an address");
         let call = tokio::spawn(service.oneshot(http::Request::new(Body::empty())));
         for _ in 0..6000 {

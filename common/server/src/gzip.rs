@@ -30,6 +30,11 @@ const INPUT_STEP_BYTES: usize = 8 * 1024;
 /// The limit on a message to the health and reflection services, some of which need no credentials.
 const STANDARD_SERVICE_BYTES_MAX: usize = 1024;
 
+/// Returns whether the messages of `request` may be compressed with gzip.
+pub(crate) fn is_compressed(request: &http::Request<Body>) -> bool {
+    request.headers().get(ENCODING).is_some_and(|encoding| encoding == "gzip")
+}
+
 /// Returns `request` without its compression, if that is gzip. A compressed message counts against `quota`
 /// until it has been inflated.
 pub(crate) fn decompress(
@@ -37,7 +42,7 @@ pub(crate) fn decompress(
     quota: &ClientQuota,
     footprint: &Arc<Footprint>,
 ) -> http::Request<Body> {
-    if request.headers().get(ENCODING).is_none_or(|encoding| encoding != "gzip") {
+    if !is_compressed(&request) {
         return request;
     }
     request.headers_mut().remove(ENCODING);

@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::net::Routes;
 use flotilla_env::tls::Tls;
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
@@ -22,9 +23,6 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 use tonic::body::Body;
-use tonic::service::Routes;
-use tonic::transport::server::Connected;
-use tower::ServiceExt;
 
 use crate::Port;
 use crate::accept::{Acceptor, Connection};
@@ -117,7 +115,6 @@ pub fn serve(
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut acceptor = Acceptor::new(socket, Port::Http, tls, quota);
-        let routes = routes.prepare();
         let mut connections = JoinSet::new();
         while let Some(Ok(connection)) = acceptor.next().await {
             while connections.try_join_next().is_some() {}
@@ -127,7 +124,7 @@ pub fn serve(
 }
 
 async fn serve_connection(mut connection: Connection, routes: Routes) {
-    let info = connection.connect_info();
+    let info = connection.info();
     let quota = connection.quota().clone();
     let requested = Arc::new(Notify::new());
     // Every connection gets one response, which may be an operator's. Clients do not repeat a first request.
@@ -143,7 +140,7 @@ async fn serve_connection(mut connection: Connection, routes: Routes) {
     connection.handling = Some(handling.clone());
     let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
         requested.notify_one();
-        info.clone().add_to(request.extensions_mut());
+        info.add_to(request.extensions_mut());
         let handler = handling.handlers.clone();
         let unread = (!request.body().is_end_stream()).then(|| handling.bodies.clone());
         let hold = move |error: hyper::Error| {
@@ -152,7 +149,7 @@ async fn serve_connection(mut connection: Connection, routes: Routes) {
         };
         let request = request.map(|body| Body::new(body.map_err(hold)));
         let quota = quota.clone();
-        routes.clone().oneshot(request).map_ok(move |mut response| {
+        routes.serve(request).map_ok(move |mut response| {
             drop(handler);
             if quota.fence().age().is_some() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -209,7 +206,7 @@ mod tests {
             let mut client = TcpStream::connect(socket.local_addr().expect("bound")).await.expect("connect");
             let request = format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\n{body}");
             client.write_all(request.as_bytes()).await.expect("write");
-            tokio::spawn(serve(socket, None, routes.into(), Arc::default()));
+            tokio::spawn(serve(socket, None, Routes::from_service(routes), Arc::default()));
             started.notified().await;
             tokio::time::pause();
             assert_eq!(client.read_u8().await.is_ok(), is_answered);
@@ -231,7 +228,7 @@ mod tests {
             .route("/fence", axum::routing::get(begin_fence));
         let socket = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = socket.local_addr().expect("bound");
-        tokio::spawn(serve(socket, None, routes.into(), quota.clone()));
+        tokio::spawn(serve(socket, None, Routes::from_service(routes), quota.clone()));
         let send = async |paths: &[&str]| {
             let mut client = TcpStream::connect(address).await.expect("connect");
             for path in paths {

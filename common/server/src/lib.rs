@@ -15,6 +15,7 @@ pub mod auth;
 mod coalesce;
 pub mod fence;
 pub mod grpc_server;
+pub mod grpc_timeout;
 mod gzip;
 pub mod http_server;
 pub mod metrics;
@@ -23,6 +24,7 @@ pub mod quota;
 pub mod redis_listener;
 mod refusal;
 mod request_memory;
+mod short_calls;
 mod tls;
 
 /// A node's listener.

@@ -31,6 +31,8 @@
 
 mod oversized;
 mod reads;
+#[cfg(test)]
+mod tests;
 mod users;
 
 use std::net::SocketAddr;
@@ -215,6 +217,7 @@ struct Client {
     footprint: AtomicUsize,
     calls: AtomicUsize,
     is_peer: AtomicBool,
+    is_direct: AtomicBool,
     /// When the connection last made progress, and the bytes that it has received since.
     progress: Mutex<(Instant, usize)>,
     /// Held by the first of the connection's reads that wait for memory, so that only that one is woken.
@@ -341,6 +344,7 @@ impl NodeQuota {
             footprint: AtomicUsize::new(0),
             calls: AtomicUsize::new(0),
             is_peer: AtomicBool::new(false),
+            is_direct: AtomicBool::new(false),
             progress: Mutex::new((Instant::now(), 0)),
             memory_queue: tokio::sync::Mutex::new(()),
             evicted: AtomicBool::new(false),
@@ -568,7 +572,7 @@ impl ClientQuota {
 
     /// Counts `bytes` as unsent replies, without waiting. Returns `None` if they are too few to count.
     pub fn acquire_memory(&self, bytes: usize) -> Option<MemoryPermit> {
-        if bytes < COUNTED_BYTES_MIN {
+        if bytes < COUNTED_BYTES_MIN || self.is_direct() {
             return None;
         }
         let client = self.0.clone();
@@ -604,6 +608,19 @@ impl ClientQuota {
     /// Records that the connection comes from another node, so that memory pressure does not close it.
     pub(crate) fn set_peer(&self) {
         self.0.is_peer.store(true, Ordering::Relaxed);
+    }
+
+    /// Marks the quota as that of the gateway's direct calls to its own node. Their replies are not counted,
+    /// because the gateway counts them against the connections of its users.
+    #[must_use]
+    pub fn direct(self) -> Self {
+        self.0.is_direct.store(true, Ordering::Relaxed);
+        self
+    }
+
+    /// Returns whether the quota is [direct](Self::direct).
+    pub fn is_direct(&self) -> bool {
+        self.0.is_direct.load(Ordering::Relaxed)
     }
 
     /// Records that the socket has carried `bytes`, so that a large transfer on a slow link is no stall.
@@ -678,6 +695,12 @@ impl ClientQuota {
         self.0.large_reads.is_full()
     }
 
+    /// Returns whether the connection has large requests or replies in progress, or has recently read many
+    /// large values.
+    pub(crate) fn moves_large_values(&self) -> bool {
+        self.0.unsent() > CLIENT_BYTES_GUARANTEED || self.reads_large_values()
+    }
+
     /// Returns whether the connection's gets must wait for permits, because it has recently read many large
     /// values, or because many connections have begun to.
     pub fn reads_need_permit(&self) -> bool {
@@ -744,155 +767,5 @@ impl LeakyBucket {
         let level = empty_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()));
         self.is_used.store(!level.is_zero(), Ordering::Relaxed);
         level > LARGE_READ_BURST
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::FutureExt;
-    use tokio::time::sleep;
-
-    use super::*;
-
-    const NODE_BYTES_SOFT_MAX: usize = 128 * 1024 * 1024;
-    const VALUE_BYTES: usize = 8 * 1024 * 1024;
-
-    /// Counts large replies for as long as the quota allows.
-    fn fill(client: &ClientQuota) -> Vec<MemoryPermit> {
-        std::iter::from_fn(|| client.has_memory(VALUE_BYTES).then(|| client.acquire_memory(VALUE_BYTES))?)
-            .collect()
-    }
-
-    #[test]
-    fn each_class_and_kind_indexes_its_own_resource() {
-        assert!(Work::ALL.into_iter().enumerate().all(|(index, work)| work as usize == index));
-        let node = NodeQuota::default();
-        assert!(ResourceKind::ALL.into_iter().all(|kind| node.resource(kind).kind() == Some(kind)));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn unread_replies_block_only_their_own_connection() {
-        let node = Arc::new(NodeQuota::default());
-        let slow = node.connect();
-        let other = node.connect();
-        let mut unread = fill(&slow);
-        assert_eq!(unread.len() * VALUE_BYTES, CLIENT_BYTES_MAX);
-        sleep(2 * STALL_TIMEOUT).await;
-        assert!(!slow.wait_for_memory(0).await && other.has_memory(VALUE_BYTES));
-        assert!(!slow.is_evicted(), "a slow client may stay while the node has memory");
-        let (has_memory, ()) = tokio::join!(slow.wait_for_memory(0), async { drop(unread.pop()) });
-        assert!(has_memory);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn full_node_serves_small_replies_and_evicts_only_stalled_connections() {
-        let node = Arc::new(NodeQuota::default());
-        let clients: Vec<_> = (0..100).map(|_| node.connect()).collect();
-        let mut unread: Vec<_> = clients.iter().map(fill).collect();
-        assert_eq!(unread.iter().flatten().count() * VALUE_BYTES, NODE_BYTES_SOFT_MAX);
-        let other = node.connect();
-        assert!(other.has_memory(100_000) && !other.wait_for_memory(VALUE_BYTES).await);
-        assert!(!clients.iter().any(ClientQuota::is_evicted), "no connection has stalled yet");
-        sleep(STALL_TIMEOUT).await;
-        // The first client receives a reply and asks for another.
-        unread[0].pop();
-        unread[0].extend(fill(&clients[0]));
-        other.wait_for_memory(VALUE_BYTES).await;
-        let evicted: Vec<_> = (0..clients.len()).filter(|index| clients[*index].is_evicted()).collect();
-        assert_eq!(evicted, [1, 2, 3]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn slow_transfer_is_not_a_stall() {
-        let node = Arc::new(NodeQuota::default());
-        let slow = node.connect();
-        let _request = slow.acquire_memory(NODE_BYTES_SOFT_MAX);
-        for _ in 0..20 {
-            slow.record_transfer(PROGRESS_BYTES / 2);
-            assert!(!node.connect().wait_for_memory(VALUE_BYTES).await);
-        }
-        assert!(!slow.is_evicted());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn open_calls_are_limited_but_every_connection_gets_a_few() {
-        let budget = MemoryBudget::new(flotilla_resources::memory::LIMIT_BYTES_MIN);
-        let node = Arc::new(NodeQuota::new(&budget, Share::Connections));
-        let open_all = |()| -> Vec<_> {
-            let client = node.connect();
-            (0..5000).map_while(|_| client.may_open_call().then(|| client.footprint())).collect()
-        };
-        for _ in 0..2 {
-            let calls = [(); 2].map(open_all);
-            assert_eq!(
-                calls.each_ref().map(Vec::len),
-                [1024 + CLIENT_CALLS_GUARANTEED, CLIENT_CALLS_GUARANTEED]
-            );
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn hard_limit_evicts_only_the_largest_connection() {
-        let node = Arc::new(NodeQuota::default());
-        let large = node.connect();
-        let small = node.connect();
-        let _unread = large.acquire_memory(2 * NODE_BYTES_SOFT_MAX);
-        assert!(!large.is_evicted());
-        let replies = [(); 3].map(|()| small.track(vec![0; COUNTED_BYTES_MIN].into()));
-        assert!(large.is_evicted() && !small.is_evicted());
-        let clone = replies[0].slice(1..);
-        drop(replies);
-        assert_eq!(small.0.unsent(), COUNTED_BYTES_MIN);
-        drop(clone);
-        assert_eq!(small.0.unsent(), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn critical_pressure_closes_the_largest_connections_first_and_spares_small_ones() {
-        let budget = MemoryBudget::new(flotilla_resources::memory::LIMIT_BYTES_MIN);
-        let node = Arc::new(NodeQuota::new(&budget, Share::Connections));
-        let clients = [(); 3].map(|()| node.connect_from("127.0.0.1:1".parse().ok()));
-        let _idle_calls: Vec<_> = (0..1000).map(|_| clients[0].footprint()).collect();
-        let _unread = clients[1].acquire_memory(VALUE_BYTES);
-        for (pressure, evicted) in [
-            (Pressure::High, [false, false, false]),
-            (Pressure::Critical, [true, false, false]),
-            (Pressure::Critical, [true, true, false]),
-            (Pressure::Critical, [true, true, false]),
-        ] {
-            budget.set_pressure(pressure);
-            clients[2].footprint().record_message(1000);
-            assert_eq!(clients.each_ref().map(ClientQuota::is_evicted), evicted);
-            sleep(SHED_INTERVAL).await;
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn flood_of_expensive_requests_leaves_permits_for_other_connections() {
-        let node = Arc::new(NodeQuota::default());
-        let flood = node.connect();
-        let other = node.connect();
-        let permits: Vec<_> = (0..1000).filter_map(|_| flood.permit(Work::Read).now_or_never()).collect();
-        assert_eq!(permits.len(), 2);
-        assert!(other.permit(Work::Read).now_or_never().is_some());
-        assert!(flood.permit(Work::Report).now_or_never().is_some());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_the_reader_of_large_values_keeps_taking_permits() {
-        let node = Arc::new(NodeQuota::default());
-        let large = node.connect();
-        let small = node.connect();
-        (0..100_000).for_each(|_| small.record_read(1000, ReadPath::Inline));
-        assert!(!small.reads_need_permit());
-        large.record_read(VALUE_BYTES, ReadPath::Inline);
-        for _ in 0..10 {
-            assert!(large.reads_need_permit());
-            large.record_read(VALUE_BYTES, ReadPath::Queued);
-            sleep(Duration::from_millis(50)).await;
-            assert!(!small.reads_need_permit());
-        }
-        sleep(LARGE_READ_MEMORY).await;
-        assert!(!large.reads_need_permit());
     }
 }

@@ -18,8 +18,8 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use flotilla_server::metrics::{Operation, Outcome, RequestTimer};
-use http::StatusCode;
-use http::header::{ALLOW, CONTENT_TYPE};
+use http::header::{ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderName, HeaderValue, StatusCode};
 
 pub use self::error::ApiError;
 pub use self::list::{bytes_field, list_database};
@@ -48,11 +48,14 @@ pub const OPENAPI: &str = include_str!("openapi.json");
 
 /// The headers of every response. Any writer chooses the bytes of a value, so a browser must never run one
 /// with the node's origin, embed it in another site's page, or keep it.
-const PROTECTIVE_HEADERS: [(&str, &str); 4] = [
-    ("x-content-type-options", "nosniff"),
-    ("content-security-policy", "default-src 'none'; frame-ancestors 'none'; sandbox"),
-    ("cross-origin-resource-policy", "same-origin"),
-    ("cache-control", "no-store"),
+static PROTECTIVE_HEADERS: [(HeaderName, HeaderValue); 4] = [
+    (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+    (
+        CONTENT_SECURITY_POLICY,
+        HeaderValue::from_static("default-src 'none'; frame-ancestors 'none'; sandbox"),
+    ),
+    (HeaderName::from_static("cross-origin-resource-policy"), HeaderValue::from_static("same-origin")),
+    (CACHE_CONTROL, HeaderValue::from_static("no-store")),
 ];
 
 /// Returns the routes for `/v1` and everything under it. They need the authorisation layer in front of them.
@@ -62,7 +65,7 @@ pub fn routes(gateway: Gateway) -> Router {
 }
 
 async fn serve(State(gateway): State<Gateway>, request: Request) -> Response {
-    (PROTECTIVE_HEADERS, Box::pin(dispatch(&gateway, request)).await).into_response()
+    (PROTECTIVE_HEADERS.clone(), Box::pin(dispatch(&gateway, request)).await).into_response()
 }
 
 async fn dispatch(gateway: &Gateway, request: Request) -> Result<Response, ApiError> {

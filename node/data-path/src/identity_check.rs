@@ -1,19 +1,23 @@
 //! Refuses gRPC requests that were meant for another cluster or node, so that their sender resolves the
 //! address again (see [`flotilla_env::connections`]).
 
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use flotilla_env::connections::{ADDRESS_METADATA, NODE_METADATA, misdirected};
+use flotilla_env::net::{GrpcServer, ResponseFuture, respond};
 use flotilla_node_base::controller::topology::Topology;
 use flotilla_node_base::options::NodeIdentity;
 use flotilla_proto::identity::{
     BOOTSTRAP_METADATA, CLUSTER_METADATA, PROTOCOL_METADATA, Rejection, check_protocol, format_bootstrap_id,
     other_bootstrap_status,
 };
-use tonic::metadata::MetadataMap;
-use tonic::service::Interceptor;
-use tonic::service::interceptor::InterceptedService;
-use tonic::{Request, Status};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::server::NamedService;
+use tower::Service;
 
 use crate::NodeContext;
 
@@ -28,21 +32,18 @@ macro_rules! checked_service {
 
 impl NodeContext {
     /// Puts `service` behind this node's [`IdentityCheck`].
-    pub fn check_identity<S>(
-        self: &Arc<Self>,
-        callers: Callers,
-        service: S,
-    ) -> InterceptedService<S, IdentityCheck> {
-        InterceptedService::new(service, IdentityCheck { context: self.clone(), callers })
+    pub fn check_identity<S>(self: &Arc<Self>, callers: Callers, service: S) -> IdentityCheck<S> {
+        IdentityCheck { context: self.clone(), callers, service }
     }
 }
 
 /// Rejects requests that are meant for another cluster or node, or have an incompatible protocol version. A
 /// request without this metadata is accepted, so that grpcurl and load balancers need not send it.
 #[derive(Clone)]
-pub struct IdentityCheck {
+pub struct IdentityCheck<S> {
     context: Arc<NodeContext>,
     callers: Callers,
+    service: S,
 }
 
 /// The bootstraps whose requests a service accepts.
@@ -56,14 +57,35 @@ pub enum Callers {
     Any,
 }
 
-impl Interceptor for IdentityCheck {
-    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(protocol) = request.metadata().get(PROTOCOL_METADATA) {
+impl<S: NamedService> NamedService for IdentityCheck<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+impl<S: GrpcServer> Service<Request<Body>> for IdentityCheck<S> {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
+        match self.check(request.headers()) {
+            Ok(()) => self.service.call(request),
+            Err(refusal) => respond(refusal.into_http()),
+        }
+    }
+}
+
+impl<S> IdentityCheck<S> {
+    fn check(&self, metadata: &HeaderMap) -> Result<(), Status> {
+        if let Some(protocol) = metadata.get(PROTOCOL_METADATA) {
             let number = protocol.to_str().ok().and_then(|text| text.parse().ok()).unwrap_or(u32::MAX);
             check_protocol(number)?;
         }
         let NodeContext { identity, topology, .. } = &*self.context;
-        if let Some(requested) = request.metadata().get(CLUSTER_METADATA) {
+        if let Some(requested) = metadata.get(CLUSTER_METADATA) {
             let requested = requested.to_str().unwrap_or("(not text)");
             let own = identity.cluster.to_string();
             if requested != own {
@@ -72,7 +94,7 @@ impl Interceptor for IdentityCheck {
                 return Err(misdirected(Rejection::WrongCluster.mark(Status::failed_precondition(message))));
             }
         }
-        if let Some(requested) = request.metadata().get(BOOTSTRAP_METADATA) {
+        if let Some(requested) = metadata.get(BOOTSTRAP_METADATA) {
             match (self.callers, topology.bootstrap().id()) {
                 (Callers::Any, _) | (Callers::NotForeign, 0) => {}
                 (Callers::Own, 0) => return Err(Status::unavailable("this node is not initialised yet")),
@@ -80,8 +102,7 @@ impl Interceptor for IdentityCheck {
                 (_, own) => return Err(misdirected(other_bootstrap_status(own))),
             }
         }
-        check_recipient(request.metadata(), identity, topology)?;
-        Ok(request)
+        check_recipient(metadata, identity, topology)
     }
 }
 
@@ -92,12 +113,8 @@ impl Interceptor for IdentityCheck {
 ///
 /// # Errors
 /// Returns `Unavailable`, marked as misdirected.
-fn check_recipient(
-    metadata: &MetadataMap,
-    identity: &NodeIdentity,
-    topology: &Topology,
-) -> Result<(), Status> {
-    let text = |name| metadata.get(name).and_then(|value| value.to_str().ok());
+fn check_recipient(metadata: &HeaderMap, identity: &NodeIdentity, topology: &Topology) -> Result<(), Status> {
+    let text = |name: &str| metadata.get(name).and_then(|value| value.to_str().ok());
     // This node may have taken over the address of a node that is gone. The name is right then.
     let is_own = |address: &str| address == identity.address || address == identity.peer_address;
     let Some(address) = text(ADDRESS_METADATA).filter(|address| !is_own(address)) else {

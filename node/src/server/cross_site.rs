@@ -10,22 +10,17 @@
 //!   have that name.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
-use axum::extract::{Request, State};
 use axum::http::header::{HOST, ORIGIN};
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, Method, StatusCode};
-use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::http::{Method, Request, StatusCode};
 use flotilla_gateway::http::ApiError;
 
 /// The pages that probes and scrapers request under any name. They change nothing and show no keys.
 const EXEMPT_PATHS: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
 
 /// The names that `Host` may have, besides IP addresses and `localhost`. `*` allows all.
-#[derive(Clone)]
-pub struct AllowedHosts(Arc<[String]>);
+pub struct AllowedHosts(Vec<String>);
 
 impl AllowedHosts {
     /// Allows any name.
@@ -49,17 +44,17 @@ impl AllowedHosts {
     }
 }
 
-/// The middleware that refuses both attacks.
-pub async fn guard(State(hosts): State<AllowedHosts>, request: Request, next: Next) -> Response {
+/// Refuses both attacks.
+///
+/// # Errors
+/// Returns the response to a request that may be one of them.
+pub fn check<B>(hosts: &AllowedHosts, request: &Request<B>) -> Result<(), ApiError> {
+    if EXEMPT_PATHS.contains(&request.uri().path()) {
+        return Ok(());
+    }
     // Other sites may link to the dashboard. Loading it changes nothing, and they cannot read or frame it.
     let is_link = request.uri().path() == "/" && request.method() == Method::GET;
-    match check(&hosts, request.headers(), is_link) {
-        Err(error) if !EXEMPT_PATHS.contains(&request.uri().path()) => error.into_response(),
-        _ => next.run(request).await,
-    }
-}
-
-fn check(hosts: &AllowedHosts, headers: &HeaderMap, is_link: bool) -> Result<(), ApiError> {
+    let headers = request.headers();
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("(not text)"));
     let host = header(HOST.as_str());
     if let Some(host) = host.filter(|host| !hosts.allows(host)) {

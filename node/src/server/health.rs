@@ -9,6 +9,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use flotilla_env::net::Routes;
 use flotilla_gateway::{Gateway, Size};
 use flotilla_node_data::NodeContext;
 use flotilla_proto::format;
@@ -16,7 +17,6 @@ use flotilla_server::auth::Caller;
 use flotilla_types::GroupId;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
-use tonic::service::RoutesBuilder;
 use tonic_health::ServingStatus;
 use tracing::error;
 
@@ -39,8 +39,8 @@ const OUTAGE_MARGIN: Duration = Duration::from_secs(2);
 
 /// The gRPC reflection service, in both versions that clients use. It is built once per process, because that
 /// parses all descriptors and tests start many nodes.
-static REFLECTION: LazyLock<RoutesBuilder> = LazyLock::new(|| {
-    let mut routes = RoutesBuilder::default();
+static REFLECTION: LazyLock<Routes> = LazyLock::new(|| {
+    let mut routes = Routes::default();
     match reflection().build_v1() {
         Ok(service) => drop(routes.add_service(service)),
         Err(error) => error!(
@@ -114,7 +114,7 @@ impl Health {
 
     /// Returns the routes of the health and reflection services, and spawns the task that updates the health
     /// status.
-    pub fn services(self: &Arc<Self>) -> RoutesBuilder {
+    pub fn services(self: &Arc<Self>) -> Routes {
         let mut routes = REFLECTION.clone();
         let (reporter, service) = tonic_health::server::health_reporter();
         routes.add_service(service.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX));

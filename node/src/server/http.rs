@@ -5,19 +5,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, Extension, Request, State};
-use axum::http::StatusCode;
+use axum::extract::{DefaultBodyLimit, Extension, State};
 use axum::http::header::CONTENT_TYPE;
-use axum::middleware::{from_fn_with_state, map_request};
+use axum::http::{Request, StatusCode};
 use axum::response::IntoResponse;
 use axum::routing::get;
-use flotilla_env::net::NetworkError;
+use flotilla_env::net::{NetworkError, Routes, respond};
+use flotilla_gateway::Gateway;
 use flotilla_gateway::http::ApiError;
 use flotilla_node_data::NodeContext;
-use flotilla_server::http_server;
 use flotilla_server::quota::{ClientQuota, Work};
+use flotilla_server::{Port, http_server};
 use tokio::net::TcpListener;
-use tonic::service::Routes;
+use tonic::body::Body;
 
 use super::cross_site::{self, AllowedHosts};
 use super::health::Health;
@@ -34,7 +34,8 @@ pub struct HttpServer {
     pub metrics: Metrics,
 }
 
-/// Binds `address`, and returns the task that serves the built-in pages and `api`. It ends only if it fails.
+/// Binds `address`, and returns the task that serves the built-in pages, `api` and `gateway`. It ends only if
+/// it fails.
 ///
 /// # Errors
 /// Returns [`NetworkError::Listen`] if the address cannot be bound.
@@ -42,6 +43,7 @@ pub async fn bind(
     address: SocketAddr,
     server: HttpServer,
     api: Router,
+    gateway: Gateway,
 ) -> Result<impl Future<Output = ()> + Send + 'static, NetworkError> {
     let fail = |source| NetworkError::Listen { address, source };
     let listener = TcpListener::bind(address).await.map_err(fail)?;
@@ -51,27 +53,38 @@ pub async fn bind(
         Some(_) => AllowedHosts::any(),
         None => AllowedHosts::new(&context.options.settings.http_hosts, &context.identity.address),
     };
-    let routes = Router::new()
+    let router = Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
         .with_state(server)
         .merge(api)
-        .layer(map_request(refuse_query_of_admin_request))
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
-    let routes = context.access.guard(flotilla_server::Port::Http, Routes::from(routes));
-    let routes = routes.into_axum_router().layer(from_fn_with_state(hosts, cross_site::guard));
-    Ok(http_server::serve(listener, tls, routes.into(), context.quota.clone()))
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .merge(flotilla_gateway::http::routes(gateway));
+    // `with_state` turns the handlers into services, which would otherwise happen for every request.
+    let routes = Routes::from_service(router.with_state::<()>(()));
+    let access = context.access.clone();
+    let refuse = |error: ApiError| respond(error.into_response().map(Body::new));
+    let admitted = Routes::from_fn(move |request| {
+        if let Err(error) = cross_site::check(&hosts, &request) {
+            return refuse(error);
+        }
+        access.serve(Port::Http, request, |request| match check_query_of_admin_request(&request) {
+            Ok(()) => routes.serve(request),
+            Err(error) => refuse(error),
+        })
+    });
+    Ok(http_server::serve(listener, tls, admitted, context.quota.clone()))
 }
 
 /// The requests under `/api` that change something have all their arguments in the body.
-async fn refuse_query_of_admin_request(request: Request) -> Result<Request, ApiError> {
+fn check_query_of_admin_request(request: &Request<Body>) -> Result<(), ApiError> {
     let has_query = request.uri().query().is_some_and(|query| !query.is_empty());
     if has_query && !request.method().is_safe() && request.uri().path().starts_with("/api/") {
         let message = "this request takes no query parameters: remove them";
         return Err(ApiError::new(StatusCode::BAD_REQUEST, "INVALID_ARGUMENT", message));
     }
-    Ok(request)
+    Ok(())
 }
 
 async fn readyz(

@@ -3,6 +3,7 @@
 //!
 //! Each feature implements its own gRPC service. This module only puts them behind the ports.
 
+mod admission;
 mod cross_site;
 mod dashboard;
 mod gateway;
@@ -14,6 +15,7 @@ mod wrong_port;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use flotilla_env::net::Routes;
 use flotilla_gateway::{Gateway, KvService};
 use flotilla_node_backup::BackupContext;
 use flotilla_node_base::error::NodeError;
@@ -32,7 +34,6 @@ use flotilla_redis::{NodeInfo, RedisServer};
 use flotilla_server::Port;
 use flotilla_server::redis_listener::RedisListener;
 use flotilla_types::limits::{LARGE_COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX};
-use tonic::service::Routes;
 
 use self::dashboard::{DashboardHost, TrafficHistory};
 use self::health::Health;
@@ -99,22 +100,19 @@ impl Servers {
             .add_service(context.check_identity(Callers::Own, context.raft.service()));
         backups.add_services(&mut routes);
         control.add_services(&mut routes);
-        let routes = routes.routes();
         self.gateway.set_local_routes(routes.clone());
+        self.gateway
+            .set_local_node(|quota, value_bytes_max| self.commands().into_local(quota, value_bytes_max));
 
         // The replies to forwarded commands have their own limits.
         let redis = RedisServiceServer::new(self.redis.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         // These two hold the gateway, so they must not be among its routes.
-        let routes = routes
+        routes
             .add_service(context.check_identity(Callers::NotForeign, redis))
             .add_service(context.check_identity(Callers::NotForeign, KvService::new(self.gateway.clone())));
-        let relay = gateway::relay(context);
-        let client = relay.clone().wrap(Port::Client, routes.clone());
-        let peer = relay.wrap(Port::Peer, routes);
-        // Access control comes after the services, so that it covers every route.
         PortRoutes {
-            client: wrong_port::refuse_nodes(context.access.guard(Port::Client, client), &context.identity),
-            peer: wrong_port::refuse_clients(context.access.guard(Port::Peer, peer), &context.identity),
+            client: admission::admit(context, Port::Client, routes.clone()),
+            peer: admission::admit(context, Port::Peer, routes),
         }
     }
 
@@ -155,16 +153,13 @@ impl Servers {
         let node = context.identity.node.get();
         let host = Arc::new(DashboardHost { context: context.clone() });
         let dashboard = flotilla_dashboard::routes(node, self.gateway.clone(), self.redis.clone(), host);
-        let api = backups
-            .http_routes()
-            .merge(dashboard)
-            .merge(flotilla_gateway::http::routes(self.gateway.clone()));
+        let api = backups.http_routes().merge(dashboard);
         let server = HttpServer {
             context: context.clone(),
             health: self.health.clone(),
             metrics: self.metrics.clone(),
         };
-        let task = http::bind(address, server, api).await?;
+        let task = http::bind(address, server, api, self.gateway.clone()).await?;
         context.spawn_essential("the HTTP server", Box::pin(task));
         Ok(())
     }

@@ -3,55 +3,59 @@
 //! Both ports serve `Query` and `GetStatus`, so such a mistake would otherwise show only later, as a missing
 //! RPC or a closed firewall. The check relies on what the caller says about itself. It is not access control.
 
-use std::sync::Arc;
-
-use axum::extract::Request;
-use axum::middleware::{Next, from_fn};
+use axum::http::Request;
 use flotilla_env::connections::{ADDRESS_METADATA, misdirected};
 use flotilla_node_base::options::NodeIdentity;
 use flotilla_proto::identity::{FROM_NODE_METADATA, PROTOCOL_METADATA, wrong_port_status};
-use futures::future::{Either, ready};
-use tonic::service::Routes;
+use flotilla_server::Port;
+use tonic::Status;
+use tonic::body::Body;
 
-/// Returns the client port's `routes`, which now refuse calls from other nodes.
-pub fn refuse_nodes(routes: Routes, identity: &NodeIdentity) -> Routes {
-    // The caller is not authenticated yet, so it learns the peer port but not the peer host.
-    let node = identity.node;
-    let port = identity.peer_address.rsplit(':').next().unwrap_or_default();
-    let explanation = format!(
-        "is the client address of node {node}, but nodes call each other at their peer addresses; \
-         --controllers and --peer-advertise must name the peer port, which is {port} on node {node}"
-    );
-    refuse_if(routes, explanation, |request| request.headers().contains_key(FROM_NODE_METADATA))
+/// The check of one gRPC port.
+pub struct WrongPort {
+    port: Port,
+    /// Follows the address that was called.
+    explanation: String,
 }
 
-/// Wraps the peer port's `routes` so that they refuse `GetStatus` and `Query` from Flotilla's client library.
-/// A client makes one of these calls first, so it learns at once that it has the wrong port.
-pub fn refuse_clients(routes: Routes, identity: &NodeIdentity) -> Routes {
-    let explanation = format!(
-        "is the peer address of node {}, which is only for other nodes; put its client address, {}, in \
-         --endpoints",
-        identity.node, identity.address
-    );
-    refuse_if(routes, explanation, |request| {
+impl WrongPort {
+    pub fn new(port: Port, identity: &NodeIdentity) -> Self {
+        let node = identity.node;
+        let explanation = if port == Port::Peer {
+            format!(
+                "is the peer address of node {node}, which is only for other nodes; put its client address, \
+                 {}, in --endpoints",
+                identity.address
+            )
+        } else {
+            // The caller is not authenticated yet, so it learns the peer port but not the peer host.
+            let port = identity.peer_address.rsplit(':').next().unwrap_or_default();
+            format!(
+                "is the client address of node {node}, but nodes call each other at their peer addresses; \
+                 --controllers and --peer-advertise must name the peer port, which is {port} on node {node}"
+            )
+        };
+        Self { port, explanation }
+    }
+
+    /// Returns the refusal of a node's call to the client port, or of a `GetStatus` or `Query` that
+    /// Flotilla's client library has sent to the peer port. A client makes one of these calls first, so it
+    /// learns at once that it has the wrong port.
+    pub fn check(&self, request: &Request<Body>) -> Option<Status> {
         let headers = request.headers();
         let path = request.uri().path();
-        !headers.contains_key(FROM_NODE_METADATA)
-            && headers.contains_key(PROTOCOL_METADATA)
-            && (path.ends_with("/GetStatus") || path.ends_with("/Query"))
-    })
-}
-
-/// Refuses the requests for which `is_wrong` is true. `explanation` follows the address that was called.
-fn refuse_if(routes: Routes, explanation: String, is_wrong: fn(&Request) -> bool) -> Routes {
-    let explanation: Arc<str> = explanation.into();
-    let check = move |request: Request, next: Next| {
-        if !is_wrong(&request) {
-            return Either::Left(next.run(request));
-        }
-        let address = request.headers().get(ADDRESS_METADATA).and_then(|value| value.to_str().ok());
-        let status = wrong_port_status(&format!("{} {explanation}", address.unwrap_or("this")));
-        Either::Right(ready(misdirected(status).into_http::<axum::body::Body>()))
-    };
-    routes.into_axum_router().layer(from_fn(check)).into()
+        let is_from_node = headers.contains_key(FROM_NODE_METADATA);
+        let is_wrong = match self.port {
+            Port::Peer => {
+                !is_from_node
+                    && headers.contains_key(PROTOCOL_METADATA)
+                    && (path.ends_with("/GetStatus") || path.ends_with("/Query"))
+            }
+            _ => is_from_node,
+        };
+        is_wrong.then(|| {
+            let address = headers.get(ADDRESS_METADATA).and_then(|value| value.to_str().ok());
+            misdirected(wrong_port_status(&format!("{} {}", address.unwrap_or("this"), self.explanation)))
+        })
+    }
 }

@@ -5,13 +5,13 @@ mod feed;
 mod kv;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientError, ClientOptions};
 use flotilla_env::Environment;
+use flotilla_env::net::Routes;
 use flotilla_proto::ctrl_v1::{
     AdminResponse, GroupRecord, NodeRecord, Registry, Replica, Response, ShardConfig,
 };
@@ -24,8 +24,6 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
-use tonic::body::Body;
-use tonic::service::Routes;
 
 pub use self::feed::PollBehavior;
 
@@ -219,10 +217,8 @@ impl FakeCluster {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let node = state.clone();
-        let controller = tower::service_fn(move |call: http::Request<_>| {
-            controller::serve(node.clone(), call.map(Body::new)).map(Ok::<_, Infallible>)
-        });
-        let routes = Routes::from(Routes::new(kv).into_axum_router().fallback_service(controller));
+        let mut routes = Routes::from_fn(move |call| controller::serve(node.clone(), call).map(Ok).boxed());
+        routes.add_service(kv);
         let stop = env.spawner.token().clone();
         env.spawner.spawn(async move { listener.serve(routes, stop).await.unwrap() });
         self.register_node(id, &address);

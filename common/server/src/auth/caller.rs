@@ -138,7 +138,7 @@ impl Caller {
     /// Returns the caller of a gRPC request.
     ///
     /// # Errors
-    /// Returns `PERMISSION_DENIED` if the request has not passed through [`Access::guard`].
+    /// Returns `PERMISSION_DENIED` if the request has not passed through [`Access::serve`].
     pub fn of<T>(request: &tonic::Request<T>) -> Result<Self, Status> {
         Self::from_extensions(request.extensions())
     }

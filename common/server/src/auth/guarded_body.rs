@@ -7,13 +7,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use axum::body::Body;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::HeaderMap;
 use http_body::{Frame, SizeHint};
 use tonic::Status;
+use tonic::body::Body;
 
 use crate::auth::caller::Principal;
 use crate::auth::layer::http_error;
@@ -61,7 +61,7 @@ impl GuardedBody {
 
 impl http_body::Body for GuardedBody {
     type Data = Bytes;
-    type Error = flotilla_env::net::BoxError;
+    type Error = Status;
 
     fn poll_frame(
         self: Pin<&mut Self>,
@@ -81,11 +81,11 @@ impl http_body::Body for GuardedBody {
                 this.has_sent_data |= is_data;
                 match must_check.then(|| this.principal.check()) {
                     Some(Err(denial)) => denial,
-                    _ => return Poll::Ready(frame.map(|frame| frame.map_err(axum::Error::into_inner))),
+                    _ => return Poll::Ready(frame),
                 }
             }
         };
-        Poll::Ready(Some(this.end(&denial).map_err(Into::into)))
+        Poll::Ready(Some(this.end(&denial)))
     }
 
     fn is_end_stream(&self) -> bool {

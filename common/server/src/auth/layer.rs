@@ -1,20 +1,24 @@
-//! The layer in front of every listener's routes.
+//! The access check in front of every listener's routes.
 
-use axum::extract::{Request, State};
-use axum::middleware::{Next, from_fn_with_state};
-use axum::response::{IntoResponse, Response};
-use axum::{Json, Router};
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::response::IntoResponse;
+use flotilla_env::net::{ResponseFuture, respond};
 use flotilla_env::tls::{Certificate, Subject};
 use flotilla_proto::not_applied;
 use flotilla_proto::relay::is_direct_only;
 use flotilla_proto::v1::ErrorReason;
+use futures::{FutureExt, TryFutureExt};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use serde_json::json;
-use tonic::service::Routes;
+use tonic::body::Body;
 use tonic::{Code, Status};
 
 use crate::Port;
+use crate::auth::caller::Principal;
 use crate::auth::credential::{CLIENT_ADDRESS, Credential, ON_BEHALF_OF, ON_BEHALF_OF_NODE};
 use crate::auth::guarded_body::{BodyKind, guard};
 use crate::auth::policy::{cannot_check_token, forbidden};
@@ -23,11 +27,42 @@ use crate::auth::{Access, Caller, audit};
 use crate::grpc_server::Simulated;
 use crate::quota::ClientQuota;
 
+type Request = http::Request<Body>;
+type Response = http::Response<Body>;
+
 impl Access {
-    /// Returns `routes` behind the rules for `port`. Routes that are added to the result are not guarded.
-    pub fn guard(&self, port: Port, routes: Routes) -> Routes {
-        let router: Router = routes.into_axum_router();
-        router.layer(from_fn_with_state((self.clone(), port), authorize)).into()
+    /// Passes `request` to `next` with its [`Caller`] if the rules for `port` admit it, and otherwise refuses
+    /// it. Both bodies end when the caller loses access. `next` must leave its work to the future that it
+    /// returns, or the audit log would miss it.
+    pub fn serve(
+        &self,
+        port: Port,
+        mut request: Request,
+        next: impl FnOnce(Request) -> ResponseFuture,
+    ) -> ResponseFuture {
+        let (caller, level) = match self.admit(port, &mut request) {
+            Ok(admitted) => admitted,
+            Err(status) if port == Port::Http => return respond(http_refusal(&status)),
+            Err(status) => return respond(status.into_http()),
+        };
+        let principal = caller.principal().filter(|_| level != Level::Public).cloned();
+        if let Some(principal) = &principal {
+            request = request.map(|body| guard(body, BodyKind::Request, principal.clone()));
+        }
+        let audited = (level == Level::Admin).then(|| (caller.clone(), action(&request).to_owned()));
+        request.extensions_mut().insert(caller);
+        let mut response = next(request);
+        if let Some((caller, action)) = audited {
+            response =
+                Box::pin(audit::record(caller, action, response.map(unwrap), describe_response).map(Ok));
+        } else if level == Level::Public && port != Port::Http {
+            let access = self.clone();
+            response = Box::pin(async move { Ok(access.0.public_calls.run(response.map(unwrap)).await) });
+        }
+        match principal {
+            Some(principal) => Box::pin(response.map_ok(move |it| guard_response(it, port, principal))),
+            None => response,
+        }
     }
 
     /// Decides on a request from its headers, and removes those that hold credentials.
@@ -124,30 +159,12 @@ fn action(request: &Request) -> &str {
     Some(request.uri().path()).filter(|path| !path.starts_with("/v1/")).unwrap_or("/v1/")
 }
 
-async fn authorize(
-    State((access, port)): State<(Access, Port)>,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    let (caller, level) = match access.admit(port, &mut request) {
-        Ok(admitted) => admitted,
-        Err(status) if port == Port::Http => return http_refusal(&status),
-        Err(status) => return status.into_http(),
-    };
-    let principal = caller.principal().filter(|_| level != Level::Public).cloned();
-    if let Some(principal) = &principal {
-        request = request.map(|body| guard(body, BodyKind::Request, principal.clone()));
-    }
-    request.extensions_mut().insert(caller.clone());
-    let response = if level == Level::Admin {
-        let action = action(&request).to_owned();
-        Box::pin(audit::record(caller, action, next.run(request), describe_response)).await
-    } else if level == Level::Public && port != Port::Http {
-        Box::pin(access.0.public_calls.run(next.run(request))).await
-    } else {
-        next.run(request).await
-    };
-    let Some(principal) = principal else { return response };
+fn unwrap(result: Result<Response, Infallible>) -> Response {
+    let Ok(response) = result;
+    response
+}
+
+fn guard_response(response: Response, port: Port, principal: Arc<Principal>) -> Response {
     let has_events = response.headers().get(CONTENT_TYPE).is_some_and(|it| it == "text/event-stream");
     let kind = match port {
         Port::Http if has_events => BodyKind::EventStream,
@@ -210,5 +227,5 @@ fn http_refusal(status: &Status) -> Response {
             .headers_mut()
             .insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"flotilla\""));
     }
-    response
+    response.map(Body::new)
 }

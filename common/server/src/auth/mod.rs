@@ -7,7 +7,7 @@
 //!                 '------------'------ policy (the current rules) '
 //! ```
 //!
-//! [`Access::guard`] puts one layer in front of a listener's routes. The layer looks the request's path up in
+//! [`Access::serve`] is the one layer in front of a listener's routes. It looks the request's path up in
 //! the [`table`], which names the [`Level`] that each RPC and HTTP route needs. A path that is not in the
 //! table is not served. The decision is made from the headers, so the body of a denied request is never read.
 //!

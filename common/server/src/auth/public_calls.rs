@@ -6,14 +6,14 @@
 
 use std::collections::VecDeque;
 
-use axum::body::Body;
-use axum::response::Response;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use futures::future::{AbortHandle, abortable};
+use http::Response;
 use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
 use tonic::Status;
+use tonic::body::Body;
 
 /// The number of later public calls after which an unfinished one is cancelled.
 pub(crate) const PUBLIC_CALLS_MAX: usize = 1024;
@@ -24,7 +24,7 @@ pub(crate) struct PublicCalls(Mutex<VecDeque<AbortHandle>>);
 
 impl PublicCalls {
     /// Runs a unary call, and returns a response that holds only its own few bytes.
-    pub async fn run(&self, call: impl Future<Output = Response>) -> Response {
+    pub async fn run(&self, call: impl Future<Output = Response<Body>>) -> Response<Body> {
         let (call, handle) = abortable(async {
             let (head, body) = call.await.into_parts();
             let copied =

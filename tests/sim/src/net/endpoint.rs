@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use flotilla_env::connections::Connections;
-use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError, ObjectStoreService};
+use flotilla_env::net::{
+    ConnectionClass, GrpcService, Listener, Network, NetworkError, ObjectStoreService, Routes,
+};
 use flotilla_env::pausable_process::Process;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;
 
 use super::HostId;
@@ -102,7 +103,7 @@ impl Listener for SimListener {
         let address = self.address.to_string();
         let host = self.host;
         let alive = self.alive.clone();
-        let server = Server { host, routes: routes.prepare(), process: Process::current(), alive };
+        let server = Server { host, routes, process: Process::current(), alive };
         if self.alive.is_cancelled() || !self.net.listen(address.clone(), server) {
             let source = std::io::Error::from(std::io::ErrorKind::AddrInUse);
             return Err(NetworkError::Listen { address: self.address, source });

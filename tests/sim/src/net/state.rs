@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use flotilla_env::net::Routes;
 use flotilla_env::pausable_process::Process;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
 
 use super::HostId;
 use super::bandwidth::Bandwidth;

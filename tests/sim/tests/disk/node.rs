@@ -7,13 +7,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use flotilla_env::Environment;
 use flotilla_env::failpoints::Failpoints;
-use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Listener, Network, NetworkError};
+use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Listener, Network, NetworkError, Routes};
 use flotilla_node::code_probe;
 use flotilla_node::{Node, NodeOptions, NodeSettings};
 use flotilla_raft_store::LogWriterMode;
 use flotilla_types::{ClusterId, GroupId, NodeId};
 use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;
 
 use flotilla_env::Rng;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::failpoints::Failpoints;
-use flotilla_env::net::{ConnectionClass, GrpcService, Network};
+use flotilla_env::net::{ConnectionClass, GrpcService, Network, Routes};
 use flotilla_env::{Environment, Rng};
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::raft_service_client::RaftServiceClient;
@@ -24,7 +24,6 @@ use flotilla_types::{ConfigNum, GroupId, MemberId, NodeId};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
 
 pub const MS: Duration = Duration::from_millis(1);
 pub const SECOND: Duration = Duration::from_secs(1);

@@ -6,9 +6,12 @@ mod credentials;
 mod routes;
 mod streams;
 
+use std::convert::Infallible;
+
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
+use flotilla_env::net::Routes;
 use flotilla_env::tls::{Certificate, Subject};
 use flotilla_proto::ctrl_v1::access::{Grant, Role, TokenRecord, User, UserState, hash_token};
 use flotilla_proto::ctrl_v1::{AccessRules, NodeRecord, Registry, RemovedDisk};
@@ -96,13 +99,27 @@ impl As {
     }
 }
 
+/// Returns `router` behind the rules of `access` for `port`.
+fn guarded(
+    access: &Access,
+    port: Port,
+    router: Router,
+) -> impl tower::Service<Request, Response = http::Response<tonic::body::Body>, Error = Infallible> + Clone + use<>
+{
+    let access = access.clone();
+    let routes = Routes::from_service(router);
+    tower::service_fn(move |request: Request| {
+        access.serve(port, request.map(tonic::body::Body::new), |request| routes.serve(request))
+    })
+}
+
 /// Sends `request` to routes that accept every path, and returns the caller that they saw.
 async fn call(access: &Access, port: Port, request: Request) -> Result<Caller, Code> {
     let echo = Router::new().fallback(async |request: Request| {
         assert!(request.headers().get("authorization").is_none(), "a handler can see the token");
         axum::Extension(Caller::from_extensions(request.extensions()).expect("a caller"))
     });
-    let response = access.guard(port, echo.into()).oneshot(request).await.expect("infallible");
+    let response = guarded(access, port, echo).oneshot(request).await.expect("infallible");
     response.extensions().get().cloned().ok_or_else(|| match response.status().as_u16() {
         200 => {
             let code = Status::from_header_map(response.headers()).expect("a status").code();

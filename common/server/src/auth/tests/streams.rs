@@ -1,7 +1,5 @@
 //! Calls that are open while the rules change.
 
-use std::convert::Infallible;
-
 use futures::channel::mpsc;
 use futures::{FutureExt, StreamExt};
 use http_body_util::BodyExt;
@@ -26,7 +24,7 @@ async fn open(
     let (sender, body) = channel_body();
     let body = std::sync::Arc::new(parking_lot::Mutex::new(Some(body)));
     let routes = Router::new().fallback(move || std::future::ready(body.lock().take().expect("one call")));
-    let mut body = access.guard(port, routes.into()).oneshot(request).await.expect("infallible").into_body();
+    let mut body = guarded(access, port, routes).oneshot(request).await.expect("infallible").into_body();
     sender.unbounded_send("first").expect("the stream is open");
     assert!(body.frame().await.expect("a frame").expect("no error").is_data());
     (sender, body)
@@ -80,7 +78,7 @@ async fn body_that_is_held_back_until_after_a_revocation_does_not_reach_the_hand
         let access = secure();
         let (sender, body) = channel_body();
         let handler = async |request: Request| axum::Extension(request.into_body().collect().await.is_ok());
-        let routes = access.guard(Port::Client, Router::new().fallback(handler).into());
+        let routes = guarded(&access, Port::Client, Router::new().fallback(handler));
         let request = As::Token("admin").request("/flotilla.ctrl.v1.ShardCtrlerService/Leave");
         let mut response = Box::pin(routes.oneshot(request.map(|_| body)));
         assert!((&mut response).now_or_never().is_none());
@@ -104,7 +102,7 @@ async fn denied_request_is_answered_without_reading_its_body() {
 #[tokio::test]
 async fn unfinished_health_checks_are_bounded_and_do_not_block_new_ones() {
     let handler = async |body: bytes::Bytes| body;
-    let routes = secure().guard(Port::Client, Router::new().fallback(handler).into());
+    let routes = guarded(&secure(), Port::Client, Router::new().fallback(handler));
     let check =
         |body| routes.clone().oneshot(As::Anonymous.request("/grpc.health.v1.Health/Check").map(|_| body));
     let mut held = Vec::new();
@@ -127,7 +125,7 @@ async fn event_stream_of_a_revoked_caller_ends_with_a_failure_event() {
         let events = futures::stream::pending::<Result<&'static str, Infallible>>();
         ([("content-type", "text/event-stream")], Body::from_stream(events))
     };
-    let routes = access.guard(Port::Http, Router::new().fallback(handler).into());
+    let routes = guarded(&access, Port::Http, Router::new().fallback(handler));
     let response = routes.oneshot(As::Token("reader").request("/v1/watch")).await.expect("infallible");
     access.set_rules(&rules(&[]));
     let body = response.into_body().collect().await.expect("an orderly end").to_bytes();
