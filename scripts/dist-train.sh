@@ -42,7 +42,8 @@ mkdir -p "$DIR/backup"
 trap '[ ! -d "$CLUSTER" ] || "$FLOTILLA" down --dir "$CLUSTER"' EXIT
 trap 'exit 130' INT TERM
 
-run "$FLOTILLA" up --detach --dir "$CLUSTER" --base-port "$BASE"
+# Transactions across groups and shard moves need two groups.
+run "$FLOTILLA" up --detach --dir "$CLUSTER" --base-port "$BASE" --groups 2
 for op in put get; do
     bench 3 1 --op "$op"
     bench 5 64 --op "$op"

@@ -98,7 +98,7 @@ wait_until() {
 create_cluster() {
     cluster=$(openssl rand -hex 16)
     for node in 1 2 3; do start_node "$node"; done
-    flotilla init
+    flotilla init --groups-per-node 1
     # Otherwise replicas would start to move in the middle of a later step.
     flotilla ctl settings balance-replicas-after=0
     wait_until '(.groups | length) == 4'

@@ -52,7 +52,7 @@ class Cluster:
         self.nodes = range(1, nodes + 1)
         self.env = {}
         cleanup.callback(self.attempt, NEW, "down", "--dir", self.dir)
-        flags = ["--secure", "--nodes", nodes, "--base-port", self.port]
+        flags = ["--secure", "--nodes", nodes, "--groups", 2, "--base-port", self.port]
         self.run(binary, "up", "--detach", "--dir", self.dir, *flags)
         exports = shlex.split((self.dir / "client.env").read_text(), comments=True)
         self.env = dict(word.split("=", 1) for word in exports if "=" in word)

@@ -60,6 +60,9 @@ pub struct ClusterRecord {
     /// The initial value of the cluster setting `groups-per-node`, or 0 to leave it unset.
     #[serde(default)]
     pub groups_per_node: u32,
+    /// Whether the cluster starts with the setting `auto-groups`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub auto_groups: bool,
     /// The number of shards.
     pub shards: u32,
     /// Node `i` serves gRPC on `base_port + i`.
@@ -74,10 +77,23 @@ pub struct ClusterRecord {
 impl ClusterRecord {
     /// Returns the record of a cluster that is yet to be created.
     pub fn new(cluster: ClusterId, nodes: u32, groups: u32, shards: u32, base_port: u16) -> Self {
-        let stage = CreationStage::New;
-        let format = FORMAT_VERSION;
-        let groups_per_node = 0;
-        Self { format, cluster, nodes, groups, groups_per_node, shards, base_port, secure: false, stage }
+        Self {
+            format: FORMAT_VERSION,
+            cluster,
+            nodes,
+            groups,
+            groups_per_node: 0,
+            auto_groups: false,
+            shards,
+            base_port,
+            secure: false,
+            stage: CreationStage::New,
+        }
+    }
+
+    /// Returns whether the controller creates groups after the initial ones.
+    pub fn creates_groups(&self) -> bool {
+        self.auto_groups || self.groups_per_node > 0
     }
 
     /// Returns the number of controller replicas. They run on the nodes with the lowest ids.

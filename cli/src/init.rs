@@ -14,6 +14,7 @@ use flotilla_proto::ctrl_v1::settings::{
 };
 use flotilla_proto::identity::with_identity;
 use flotilla_types::ClusterId;
+use flotilla_types::cluster_version::THIRD;
 use flotilla_types::limits::{REPLICAS_MAX, SHARDS_MAX};
 use futures::future::join_all;
 use serde_json::json;
@@ -55,10 +56,10 @@ pub struct InitArgs {
     #[arg(long, value_name = "GID=NODE,NODE,...", value_parser = crate::ctl::spec::parse)]
     join: Vec<NewGroup>,
     /// Without --join, let the controller create this many groups per node, now and as nodes are added; 0
-    /// creates none
-    #[arg(long, value_name = "N", conflicts_with = "join", default_value_t = 1)]
+    /// creates none [default: the fewest groups that use all nodes, and more as the load needs them]
+    #[arg(long, value_name = "N", conflicts_with = "join")]
     #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(GROUPS_PER_NODE_MAX)))]
-    groups_per_node: u32,
+    groups_per_node: Option<u32>,
     /// Replicas that the scheduler gives each group and the controller once there are enough nodes, up to 9;
     /// 0 leaves their number to you
     #[arg(long, value_name = "N", default_value_t = REPLICAS_DEFAULT)]
@@ -125,7 +126,7 @@ async fn set_up(global: &GlobalArgs, client: &Client, args: InitArgs) -> Result<
     if !args.join.is_empty() {
         return Box::pin(join_first_groups(global, client, args.join)).await;
     }
-    if args.groups_per_node == 0 {
+    if args.groups_per_node == Some(0) {
         return Ok(Vec::new());
     }
     enable_auto_join(&admin, args.groups_per_node).await?;
@@ -143,9 +144,14 @@ async fn join_first_groups(global: &GlobalArgs, client: &Client, groups: Vec<New
 }
 
 /// Makes the cluster use new nodes by itself: it creates groups for them, and soon moves replicas to them.
-pub(crate) async fn enable_auto_join(admin: &Admin, groups_per_node: u32) -> Result<()> {
+/// Without `groups_per_node`, the number of groups follows the load, from the cluster version that can do so.
+pub(crate) async fn enable_auto_join(admin: &Admin, groups_per_node: Option<u32>) -> Result<()> {
     admin.configure("balance-replicas-after", &format!("{BALANCE_REPLICAS_AFTER_MS_AT_INIT}ms")).await?;
-    admin.configure("groups-per-node", &groups_per_node.to_string()).await?;
+    let is_too_old = admin.query(None).await?.config.is_some_and(|config| config.cluster_version < THIRD);
+    match groups_per_node.or(is_too_old.then_some(1)) {
+        Some(count) => admin.configure("groups-per-node", &count.to_string()).await?,
+        None => admin.configure("auto-groups", "1").await?,
+    };
     Ok(())
 }
 

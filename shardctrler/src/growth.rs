@@ -1,4 +1,7 @@
-//! Plans new groups: how many the cluster setting `groups-per-node` asks for, and on which nodes they run.
+//! Plans new groups: how many the cluster's settings ask for, and on which nodes they run.
+//!
+//! `auto-groups` asks for the fewest groups that give every node a replica, and for more if the load needs
+//! them ([`crate::demand`]). `groups-per-node` asks for a fixed number for each node.
 //!
 //! [`assess`] compares the number of groups with the target, and [`place`] chooses gids and nodes. The
 //! scheduler proposes the result as an `AutoJoin`, which is a Join that is refused if the registry has
@@ -15,8 +18,11 @@ use flotilla_cloud_migration::JobState;
 use flotilla_types::limits::GROUPS_MAX;
 
 use crate::api::command::NewGroup;
-use crate::api::{ChangeCause, FAULT_TOLERANT_REPLICAS_MIN, GroupRecord, NodeRecord, Registry};
+use crate::api::{
+    ChangeCause, ClusterSettings, FAULT_TOLERANT_REPLICAS_MIN, GroupRecord, NodeRecord, Registry,
+};
 use crate::apply::check_not_paused;
+use crate::demand::{self, Measurements, Shortage};
 use crate::redundancy::attainable_replicas;
 use crate::registry::present_groups;
 use crate::state_machine::ShardCtrler;
@@ -35,15 +41,17 @@ pub enum Availability {
 /// The result of [`assess`]. It displays as one line for the operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Growth {
-    /// The value of `groups-per-node`.
+    /// The value of `groups-per-node`, or 0 with `auto-groups`.
     pub groups_per_node: usize,
     /// The number of nodes that are up and not drained.
     pub nodes: usize,
     /// The number of `Live` groups.
     pub groups: usize,
-    /// The target: `groups_per_node` for each of `nodes`, but at most one per shard and `GROUPS_MAX`, less
-    /// `declined`.
+    /// The target: what the setting asks for on `nodes`, less `declined`, or what `shortage` needs. It is at
+    /// most one per shard and `GROUPS_MAX`.
     pub wanted: usize,
+    /// Why the load needs more groups than there are, if it does and the nodes alone do not.
+    pub shortage: Option<Shortage>,
     /// The number of groups by which Leave has lowered the target.
     pub declined: usize,
     /// Why the missing groups cannot be created now. `None` if they can, or if none is missing.
@@ -55,15 +63,29 @@ impl Growth {
     pub fn missing(&self) -> usize {
         self.wanted.saturating_sub(self.groups)
     }
+
+    /// Returns why the missing groups are wanted, as a clause for the operator.
+    pub fn reason(&self) -> String {
+        match (self.shortage, self.groups_per_node) {
+            (Some(shortage), _) => shortage.to_string(),
+            (None, 0) => format!("auto-groups is on and {} nodes are up", self.nodes),
+            (None, setting) => format!("groups-per-node is {setting} and {} nodes are up", self.nodes),
+        }
+    }
 }
 
 impl fmt::Display for Growth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { groups_per_node, nodes, groups, wanted, declined, .. } = *self;
         let noun = |count| if count == 1 { "" } else { "s" };
-        write!(f, "groups-per-node={groups_per_node} asks for {wanted} group{}", noun(wanted))?;
-        write!(f, " on {nodes} node{}", noun(nodes))?;
-        if declined > 0 {
+        match groups_per_node {
+            0 => write!(f, "auto-groups")?,
+            _ => write!(f, "groups-per-node={groups_per_node}")?,
+        }
+        write!(f, " asks for {wanted} group{} on {nodes} node{}", noun(wanted), noun(nodes))?;
+        if let Some(shortage) = self.shortage {
+            write!(f, ", because {shortage}")?;
+        } else if declined > 0 {
             write!(f, " ({declined} fewer after flotilla ctl leave; set it again to undo that)")?;
         } else if wanted < groups_per_node * nodes {
             let limit = if wanted == GROUPS_MAX { "the limit" } else { "one per shard" };
@@ -72,6 +94,7 @@ impl fmt::Display for Growth {
         write!(f, ", and the cluster has {groups}")?;
         match &self.blocker {
             Some(blocker) => write!(f, "; {blocker}"),
+            None if self.shortage.is_some() => write!(f, "; the controller creates the rest if that lasts"),
             None if groups < wanted => write!(f, "; the controller is about to create the rest"),
             None if groups > wanted => write!(f, "; groups are removed only by flotilla ctl leave"),
             None => Ok(()),
@@ -79,28 +102,38 @@ impl fmt::Display for Growth {
     }
 }
 
-/// Compares the groups with the target of `groups-per-node`. Returns `None` if that setting is off.
+/// Compares the groups with the target of `auto-groups` or `groups-per-node`. Returns `None` if both are off.
 ///
 /// `has_stopped` returns whether a group's replica on a node has stopped with an error.
 pub fn assess(
     state: &ShardCtrler,
+    measured: &Measurements,
     availability: impl Fn(u64) -> Availability,
     has_stopped: impl Fn(&GroupRecord, u64) -> bool,
 ) -> Option<Growth> {
     let registry = state.registry();
-    let groups_per_node = Some(groups_per_node(registry)).filter(|value| *value > 0)?;
+    let settings = registry.settings.filter(ClusterSettings::creates_groups)?;
     let counts = |record: &&NodeRecord| !record.drained && availability(record.node) != Availability::Down;
     let nodes = registry.nodes.iter().filter(counts).count();
-    let declined = usize::try_from(registry.settings?.groups_declined).unwrap_or(GROUPS_MAX);
+    let declined = usize::try_from(settings.groups_declined).unwrap_or(GROUPS_MAX);
     let wanted = full_target(registry, nodes).saturating_sub(declined);
     let mut growth = Growth {
-        groups_per_node,
+        groups_per_node: groups_per_node(registry),
         nodes,
         groups: state.live_groups().count(),
         wanted,
+        shortage: None,
         declined,
         blocker: None,
     };
+    if settings.has_auto_groups()
+        && growth.missing() == 0
+        && let Some((needed, shortage)) = demand::assess(state, nodes, group_size(registry), measured)
+        && growth.groups < groups_max(registry)
+    {
+        growth.wanted = needed.min(groups_max(registry));
+        growth.shortage = Some(shortage);
+    }
     if growth.missing() > 0 {
         growth.blocker = match pending_work(state, &availability, has_stopped) {
             Some(work) => Some(format!("new groups wait because {work}")),
@@ -117,9 +150,25 @@ pub(crate) fn groups_per_node(registry: &Registry) -> usize {
     usize::try_from(setting).unwrap_or(GROUPS_MAX).min(GROUPS_MAX)
 }
 
-/// Returns the number of groups that `groups-per-node` asks for on `nodes` nodes, if none has left.
+/// Returns the number of groups that the settings ask for on `nodes` idle nodes, if none has left.
 pub(crate) fn full_target(registry: &Registry, nodes: usize) -> usize {
-    (groups_per_node(registry) * nodes).min(registry.shards as usize).min(GROUPS_MAX)
+    let target = match registry.settings.is_some_and(|settings| settings.has_auto_groups()) {
+        true => nodes.div_ceil(group_size(registry)),
+        false => groups_per_node(registry) * nodes,
+    };
+    target.min(groups_max(registry))
+}
+
+fn groups_max(registry: &Registry) -> usize {
+    GROUPS_MAX.min(registry.shards as usize)
+}
+
+/// Returns the number of nodes that one group uses, once there are enough.
+fn group_size(registry: &Registry) -> usize {
+    match registry.replicas_setting() {
+        0 => FAULT_TOLERANT_REPLICAS_MIN,
+        setting => setting,
+    }
 }
 
 /// Describes the work that comes before any shard move that the scheduler wants, if there is some.

@@ -45,7 +45,8 @@
 //! - [`placement`], [`leader_balance`] and [`load_balance`] are pure planners that the scheduler on the
 //!   controller's leader calls. They propose replica changes ([`api::ReplicaChange`]), leader transfers and
 //!   shard moves from the registry and from the health and load that the leader has observed. [`growth`]
-//!   plans new groups in the same way. [`redundancy`] decides their sizes, and which commands need `force`.
+//!   plans new groups in the same way, and [`demand`] finds out whether the load needs more. [`redundancy`]
+//!   decides their sizes, and which commands need `force`.
 //! - The `flotilla-cloud-migration` crate implements the cloud migration commands, and this crate stores
 //!   their jobs. While a migration or a restore has paused config changes, Join, Leave and Move are refused
 //!   with [`Code::Paused`].
@@ -61,6 +62,7 @@
 mod address;
 mod apply;
 mod decommission;
+pub mod demand;
 mod gc;
 pub mod growth;
 pub mod leader_balance;

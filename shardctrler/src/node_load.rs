@@ -47,6 +47,11 @@ impl DiskUsage {
         fill_percent(self.data_bytes, self.capacity_bytes()) > SHORT_PERCENT
     }
 
+    /// Returns whether the disk is so full that replicas are balanced by fill instead of by number.
+    pub fn is_filling(&self) -> bool {
+        fill_percent(self.data_bytes, self.capacity_bytes()) > BALANCED_PERCENT
+    }
+
     /// Returns the limits on shard moves for one of the node's `groups`, which share its space equally.
     pub fn shard_space(&self, groups: u64) -> Space {
         let at_fill = |percent: u64| self.capacity_bytes() / 100 * percent;

@@ -13,8 +13,8 @@ use crate::{GlobalArgs, output};
 #[command(override_usage = "flotilla ctl join [OPTIONS] <GID=NODE,NODE,...>...\n       \
     flotilla ctl join [OPTIONS] --count <N>\n       flotilla ctl join [OPTIONS] --nodes <NODE,NODE,...>")]
 #[command(after_help = "All groups join in one config. The command returns when that config is committed \
-    or, with --wait, when the shards have moved. To let the controller add groups as nodes arrive, run \
-    `flotilla ctl settings groups-per-node=1`.")]
+    or, with --wait, when the shards have moved. To let the controller add groups as they are needed, run \
+    `flotilla ctl settings auto-groups=1`.")]
 pub struct JoinArgs {
     /// Id of a new group and the nodes for its replicas, such as 3=1,2,3
     #[arg(value_name = "GID=NODE,NODE,...", value_parser = spec::parse)]

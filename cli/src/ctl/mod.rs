@@ -57,7 +57,8 @@ pub enum CtlCommand {
     Join(join::JoinArgs),
     /// Remove groups and move their shards to the remaining groups
     #[command(after_help = "The controller does not replace the groups, until you set the cluster setting \
-            groups-per-node again.")]
+            auto-groups or groups-per-node again. With auto-groups, it still adds those that the load \
+            needs.")]
     Leave {
         /// Group id
         #[arg(required = true, value_name = "GID")]

@@ -126,7 +126,7 @@ pub fn shard_balancing(scheduler: &GetSchedulerStatusResponse) -> Option<&str> {
     Some(scheduler.shard_balancing.as_str()).filter(|text| !text.is_empty())
 }
 
-/// Returns the scheduler's account of the cluster setting `groups-per-node`, unless that is off.
+/// Returns the scheduler's account of the cluster setting `auto-groups` or `groups-per-node`, if one is on.
 pub fn auto_join(scheduler: &GetSchedulerStatusResponse) -> Option<&str> {
     Some(scheduler.auto_join.as_str()).filter(|text| !text.is_empty())
 }

@@ -28,8 +28,9 @@ const CREDENTIALS_ADVICE: &str = "the standby has its own flags: give its CA wit
 
 const AFTER_HELP: &str = "\
 The standby takes over the source's backup schedule, at the URL that it has followed, unless it has a \
-schedule of its own. It also takes the cluster settings that you have not set on it, except groups-per-node. \
-It takes replicas only to raise the value of `flotilla init`, and only if it has enough nodes.
+schedule of its own. It also takes the cluster settings that you have not set on it, except auto-groups and \
+groups-per-node. It takes replicas only to raise the value of `flotilla init`, and only if it has enough \
+nodes.
 
 The exit code is 0 once the standby serves requests. If it is not backed up, its `flotilla status` fails.";
 

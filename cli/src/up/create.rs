@@ -8,9 +8,9 @@ use flotilla_types::ClusterId;
 use flotilla_types::limits::{GROUPS_MAX, SHARDS_MAX};
 
 use super::accounts::socket_owners;
-use super::{GROUPS_DEFAULT, NODES_DEFAULT, UpArgs};
+use super::{NODES_DEFAULT, UpArgs};
 use crate::cluster_dir::{self, ClusterDir, ClusterRecord, DirLock};
-use crate::init::SHARDS_DEFAULT;
+use crate::init::{REPLICAS_DEFAULT, SHARDS_DEFAULT};
 use crate::{exit, ports};
 
 /// Opens or creates the cluster directory and locks it. The flags and ports of a new cluster are checked
@@ -43,20 +43,19 @@ pub async fn open(args: &UpArgs) -> Result<(ClusterDir, DirLock)> {
 }
 
 fn new_record(args: &UpArgs) -> ClusterRecord {
-    let record = ClusterRecord::new(
-        ClusterId(rand::random()),
-        args.nodes.unwrap_or(NODES_DEFAULT),
-        args.groups.unwrap_or(GROUPS_DEFAULT),
-        args.shards.unwrap_or(SHARDS_DEFAULT),
-        args.base_port.unwrap_or(ports::BASE_PORT_DEFAULT),
-    );
-    let groups_per_node = args.groups_per_node.unwrap_or(0);
+    let nodes = args.nodes.unwrap_or(NODES_DEFAULT);
+    let shards = args.shards.unwrap_or(SHARDS_DEFAULT);
+    let base_port = args.base_port.unwrap_or(ports::BASE_PORT_DEFAULT);
     let groups_max = u32::try_from(GROUPS_MAX).unwrap_or(u32::MAX);
-    let groups = match groups_per_node {
-        0 => record.groups,
-        _ => groups_per_node.saturating_mul(record.nodes).min(record.shards).clamp(1, groups_max),
-    };
-    ClusterRecord { secure: args.secure, groups, groups_per_node, ..record }
+    let for_nodes =
+        args.groups_per_node.map_or(nodes.div_ceil(REPLICAS_DEFAULT), |count| count.saturating_mul(nodes));
+    let groups = args.groups.unwrap_or(for_nodes.min(shards).clamp(1, groups_max));
+    ClusterRecord {
+        secure: args.secure,
+        groups_per_node: args.groups_per_node.unwrap_or(0),
+        auto_groups: args.groups.is_none() && args.groups_per_node.is_none(),
+        ..ClusterRecord::new(ClusterId(rand::random()), nodes, groups, shards, base_port)
+    }
 }
 
 fn validate(record: &ClusterRecord) -> Result<()> {

@@ -34,7 +34,6 @@ pub use accounts::socket_owners;
 use node::LocalNode;
 
 const NODES_DEFAULT: u32 = 3;
-const GROUPS_DEFAULT: u32 = 2;
 /// How long the cluster may take to become ready, unless `--timeout` is longer.
 const READY_TIMEOUT_MIN: Duration = Duration::from_secs(120);
 
@@ -55,8 +54,8 @@ pub struct UpArgs {
     dir: PathBuf,
     #[arg(long, value_name = "N", help = with_default("Number of nodes, from 1 to 99", NODES_DEFAULT))]
     nodes: Option<u32>,
+    /// Number of groups, from 1 to 1024 [default: one for every three nodes, and more as the load needs them]
     #[arg(long, value_name = "N")]
-    #[arg(help = with_default("Number of initial groups, from 1 to 1024", GROUPS_DEFAULT))]
     groups: Option<u32>,
     /// Instead of --groups, create this many groups per node, and let the controller create more for nodes
     /// that you add [default: none]

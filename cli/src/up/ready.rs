@@ -165,8 +165,8 @@ async fn advance(dir: &mut ClusterDir, view: &ClusterView, global: &GlobalArgs) 
             return Ok(Readiness::Waiting(format!("waiting for {missing} of {nodes} nodes to register")));
         }
         let missing = missing_groups(view, &dir.record);
-        let is_configured = dir.record.groups_per_node == 0
-            || view.registry.settings.is_some_and(|settings| settings.groups_per_node.is_some());
+        let is_configured = !dir.record.creates_groups()
+            || view.registry.settings.is_some_and(|it| it.groups_per_node.or(it.auto_groups).is_some());
         if !missing.is_empty() || !is_configured {
             let joined = Box::pin(join(dir, global, missing)).await;
             let message = joined.map_or_else(
@@ -188,16 +188,17 @@ fn missing_nodes(view: &ClusterView, nodes: u32) -> usize {
 }
 
 /// Returns the initial groups that have not joined yet. Group `g` is placed on consecutive nodes, starting at
-/// node `g` and wrapping around.
+/// node `g` and wrapping around. With `auto_groups`, it starts after the nodes of the previous group.
 fn missing_groups(view: &ClusterView, record: &ClusterRecord) -> Vec<NewGroup> {
-    let node = |group: u32, replica: u32| u64::from((group - 1 + replica) % record.nodes + 1);
+    let stride = if record.auto_groups { REPLICAS_DEFAULT } else { 1 };
+    let node = |group: u32, replica: u32| u64::from(((group - 1) * stride + replica) % record.nodes + 1);
     let nodes = |group| (0..REPLICAS_DEFAULT.min(record.nodes)).map(|replica| node(group, replica)).collect();
     let groups = (1..=record.groups).map(|group| NewGroup { gid: u64::from(group), nodes: nodes(group) });
     groups.filter(|group| view.registry.group(group.gid).is_none()).collect()
 }
 
-/// Sets `replicas` and `auto-rebalance` and joins `groups`, if there are any. Then sets `groups-per-node`, if
-/// that was requested.
+/// Sets `replicas` and `auto-rebalance` and joins `groups`, if there are any. Then lets the controller
+/// create further groups, unless their number was given.
 async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> Result<()> {
     let options = ClientOptions {
         endpoints: global.endpoints.0.clone(),
@@ -218,10 +219,10 @@ async fn join(dir: &ClusterDir, global: &GlobalArgs, groups: Vec<NewGroup>) -> R
         }
         client.admin().join(groups).await.context("cannot join the initial groups yet")?;
     }
-    if dir.record.groups_per_node > 0 {
-        enable_auto_join(&client.admin(), dir.record.groups_per_node)
+    if dir.record.creates_groups() {
+        enable_auto_join(&client.admin(), Some(dir.record.groups_per_node).filter(|count| *count > 0))
             .await
-            .context("cannot set groups-per-node yet")?;
+            .context("cannot turn on automatic groups yet")?;
     }
     Ok(())
 }
@@ -254,6 +255,9 @@ mod tests {
         assert_eq!(groups(3, 2), [[1, 2, 3], [2, 3, 1]]);
         assert_eq!(groups(5, 3), [[1, 2, 3], [2, 3, 4], [3, 4, 5]]);
         assert_eq!(groups(1, 2), [[1], [1]]);
+        let record = ClusterRecord { auto_groups: true, ..ClusterRecord::new(ClusterId(1), 5, 2, 64, 7100) };
+        let fewest = missing_groups(&ClusterView::default(), &record);
+        assert_eq!(fewest.into_iter().map(|group| group.nodes).collect::<Vec<_>>(), [[1, 2, 3], [4, 5, 1]]);
     }
 
     #[test]

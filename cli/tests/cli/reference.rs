@@ -64,7 +64,7 @@ fn cluster_settings() -> String {
     for setting in SETTINGS {
         let default = match setting.name {
             "replicas" => "`3` after `flotilla init`".to_owned(),
-            "groups-per-node" | "auto-rebalance" => "`1` after a plain `flotilla init`".to_owned(),
+            "auto-groups" | "auto-rebalance" => "`1` after a plain `flotilla init`".to_owned(),
             _ => format!("`{}`", Unit::of_setting(setting).format(setting.default)),
         };
         text += &format!("| `{}` | {default} | {} |\n", setting.name, setting.description);

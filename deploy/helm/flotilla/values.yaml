@@ -52,8 +52,9 @@ init:
   enabled: true
   # Number of shards. It cannot be changed later.
   shards: 64
-  # Number of groups for each node, including those that you add later. Each group has three replicas.
-  groupsPerNode: 1
+  # Number of groups for each node, including those that you add later. Each group has three replicas. With null, the
+  # cluster has the fewest groups that use all nodes, and adds more as the load needs them.
+  groupsPerNode: null
 
 hooks:
   # How long an installation or upgrade waits for the pods, or until it is safe to restart the next one. Helm's own

@@ -13,6 +13,7 @@ mod scheduler;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use flotilla_env::net::Routes;
 use flotilla_node_backup::BackupContext;
 use flotilla_node_base::error::NodeError;
 use flotilla_node_data::identity_check::Callers;
@@ -25,7 +26,6 @@ use flotilla_proto::recovery_v1::recovery_service_server::RecoveryServiceServer;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use futures::future::BoxFuture;
 use tonic::Status;
-use tonic::service::RoutesBuilder;
 
 use crate::controller::bootstrap::{BootstrapHandler, commit_plan};
 use crate::controller::self_checks::SelfChecks;
@@ -59,7 +59,7 @@ impl ControlPlane {
     }
 
     /// Adds the gRPC services of the controller, of recoveries and of the bootstrap.
-    pub fn add_services(&self, routes: &mut RoutesBuilder) {
+    pub fn add_services(&self, routes: &mut Routes) {
         let context = &self.context;
         let controller = ControllerHandler { context: context.clone(), scheduler: self.scheduler.clone() };
         let recovery = RecoveryHandler::new(context.clone(), self.recovery.clone());

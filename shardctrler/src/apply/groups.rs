@@ -70,8 +70,8 @@ pub(crate) fn leave(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Leave) -
     Ok(CommandOutput::default())
 }
 
-/// Lowers the target of `groups-per-node` by the groups that have just `left`, so that they are not replaced,
-/// but never by more than the cluster is short of the full target.
+/// Lowers the target of automatic groups by those that have just `left`, so that they are not replaced, but
+/// never by more than the cluster is short of the full target.
 fn update_declined_groups(batch: &mut CtrlerWriteBatch<'_, '_, '_>, left: usize) {
     let settings = batch.registry.settings.unwrap_or_default();
     let nodes = batch.registry.nodes.iter().filter(|record| !record.drained).count();

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_types::cluster_version::SECOND;
+use flotilla_types::cluster_version::{SECOND, THIRD};
 use flotilla_types::{EngineError, ShardConfig};
 
 use crate::api::GroupRecord;
@@ -58,7 +58,17 @@ pub(crate) fn move_many(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Move
 
 fn check_move(state: &ShardCtrler, request: &Move) -> Result<(), Refusal> {
     check_shard(state, request.shard)?;
-    check_live(state, request.gid)
+    let gid = request.gid;
+    if state.latest_config.cluster_version >= THIRD && state.registry.group(gid).is_none() {
+        let replicas = state.live_groups().take(1).flat_map(|group| &group.replicas);
+        let nodes: Vec<String> = replicas.map(|replica| replica.node.to_string()).collect();
+        let nodes = if nodes.is_empty() { "NODE,NODE,...".to_owned() } else { nodes.join(",") };
+        return Err(Refusal::not_found(format!(
+            "gid: there is no group {gid}; choose one that flotilla ctl query lists, or create it first: \
+             flotilla ctl join {gid}={nodes} --wait"
+        )));
+    }
+    check_live(state, gid)
 }
 
 fn check_not_pinned_elsewhere(state: &ShardCtrler, request: &Move) -> Result<(), Refusal> {

@@ -25,7 +25,13 @@ pub(crate) fn configure(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Conf
     if setting.name == "replicas" {
         apply_replicas(batch, request, settings.replicas.unwrap_or(0))?;
     }
-    if setting.name == "groups-per-node" {
+    // The two settings that create groups replace each other.
+    match setting.name {
+        "groups-per-node" if settings.groups_per_node.is_some() => settings.auto_groups = None,
+        "auto-groups" if settings.has_auto_groups() => settings.groups_per_node = None,
+        _ => {}
+    }
+    if matches!(setting.name, "groups-per-node" | "auto-groups") {
         settings.groups_declined = 0;
     }
     if settings != before {

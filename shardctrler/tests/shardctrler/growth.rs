@@ -7,6 +7,7 @@ use flotilla_shardctrler::api::command::{
 };
 use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
 use flotilla_shardctrler::api::{ChangeCause, RecoveredGroup, Recovery, RecoveryAction};
+use flotilla_shardctrler::demand::Measurements;
 use flotilla_shardctrler::growth::{self, Availability, Growth};
 use flotilla_shardctrler::placement::{self, Health, Observations};
 use flotilla_shardctrler::{Code, Options};
@@ -45,7 +46,12 @@ impl Cluster {
     }
 
     fn assess(&self) -> Option<Growth> {
-        growth::assess(&self.ctrler.state_machine, |node| self.availability(node), |_, _| false)
+        growth::assess(
+            &self.ctrler.state_machine,
+            &Measurements::default(),
+            |node| self.availability(node),
+            |_, _| false,
+        )
     }
 
     fn place(&self, count: usize) -> Result<Vec<NewGroup>, String> {

@@ -6,6 +6,7 @@ mod backup_schedule;
 mod clock_and_request_ids;
 mod cluster_version;
 mod cutover;
+mod demand;
 mod growth;
 mod load_balance;
 mod missing_schedule;

@@ -36,8 +36,8 @@ impl DifferentSetting {
     /// Returns whether a standby with `nodes` usable nodes takes the source's value.
     fn is_copied(&self, nodes: u64) -> bool {
         match self.setting.name {
-            // It describes the source's nodes, and would create groups on others.
-            "groups-per-node" => false,
+            // They would create groups on the standby's nodes, whose operator has chosen otherwise.
+            "groups-per-node" | "auto-groups" => false,
             "replicas" => {
                 let at_init = u64::from(REPLICAS_AT_INIT);
                 self.standby == Some(at_init) && (at_init..=nodes).contains(&self.source)
@@ -50,7 +50,7 @@ impl DifferentSetting {
 
 /// Returns the cluster settings in which `standby` differs from what is set on `source`.
 ///
-/// After a cutover, those are the ones that an operator has set on the standby, and `groups-per-node`.
+/// After a cutover, those are the ones that an operator has set on the standby, and those that create groups.
 /// `replicas` is never lowered, and is raised only from the value of `flotilla init`, given enough nodes.
 ///
 /// # Errors

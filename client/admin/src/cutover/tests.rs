@@ -163,6 +163,7 @@ fn standby_takes_the_settings_that_no_operator_has_chosen_for_it() {
         ),
         ("groups-per-node=4 replicas=5", 5, "", ""),
         ("groups-per-node=4 replicas=5", 5, init, "replicas=5"),
+        ("auto-groups=1", 3, init, ""),
         ("replicas=5", 4, init, ""),
         ("replicas=1", 3, init, ""),
         ("replicas=5", 5, "replicas=1", ""),

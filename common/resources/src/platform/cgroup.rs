@@ -25,17 +25,29 @@ pub fn detect(root: &Path) -> Option<MemoryLimit> {
     host.into_iter().chain(files.filter_map(read_limit)).min_by_key(|limit| limit.bytes)
 }
 
-/// Returns this process's CPU quota in cores, or `None` if it has none.
-pub fn cpu_quota(root: &Path) -> Option<f64> {
-    let quota = |dir: &PathBuf| {
+/// Returns this process's CPU quota in cores and the directory of the cgroup that sets it, if it has one.
+pub fn cpu_quota(root: &Path) -> Option<(f64, PathBuf)> {
+    let quota = |dir: PathBuf| {
         let read = |name| fs::read_to_string(dir.join(name)).ok();
         let text = read("cpu.max")
             .or_else(|| Some(format!("{} {}", read("cpu.cfs_quota_us")?, read("cpu.cfs_period_us")?)))?;
         // No quota is `max` in version 2, and -1 in version 1.
         let mut numbers = text.split_whitespace().map(|number| number.parse::<u64>().ok());
-        Some(numbers.next()?? as f64 / numbers.next()?? as f64)
+        Some((numbers.next()?? as f64 / numbers.next()?? as f64, dir))
     };
-    directories(root, "cpu").iter().filter_map(quota).min_by(f64::total_cmp)
+    directories(root, "cpu").into_iter().filter_map(quota).min_by(|a, b| a.0.total_cmp(&b.0))
+}
+
+/// Returns the CPU time of all processes in the cgroup at `dir`. Version 1 has it only if `cpuacct` is
+/// mounted together with `cpu`.
+pub fn cpu_seconds(dir: &Path) -> Option<f64> {
+    let read = |name| fs::read_to_string(dir.join(name)).ok();
+    if let Some(nanoseconds) = read("cpuacct.usage") {
+        return Some(nanoseconds.trim().parse::<f64>().ok()? / 1e9);
+    }
+    let stat = read("cpu.stat")?;
+    let microseconds = stat.lines().find_map(|line| line.strip_prefix("usage_usec "))?;
+    Some(microseconds.parse::<f64>().ok()? / 1e6)
 }
 
 /// Returns the directories of this process's cgroup and of its ancestors, in the hierarchies that may have
@@ -96,15 +108,27 @@ mod tests {
 
     #[test]
     fn cpu_quota_is_the_lowest_of_the_enclosing_cgroups_and_may_be_a_fraction() {
-        let v2 = |files| cpu_quota(host("0::/pod/app\n", V2_MOUNT, files).path());
+        let v2 = |files| {
+            let root = host("0::/pod/app\n", V2_MOUNT, files);
+            cpu_quota(root.path()).map(|(cores, dir)| (cores, cpu_seconds(&dir)))
+        };
         assert_eq!(v2(&[("pod/app/cpu.max", "max 100000\n")]), None);
-        let nested = [("pod/app/cpu.max", "400000 100000\n"), ("pod/cpu.max", "150000 100000\n")];
-        assert_eq!(v2(&nested), Some(1.5));
+        let nested = [
+            ("pod/app/cpu.max", "400000 100000\n"),
+            ("pod/cpu.max", "150000 100000\n"),
+            ("pod/cpu.stat", "usage_usec 2500000\nuser_usec 1\n"),
+        ];
+        assert_eq!(v2(&nested), Some((1.5, Some(2.5))));
 
         let mount = "37 36 0:33 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu,cpuacct\n";
-        for (quota, expected) in [("-1\n", None), ("1250\n", Some(0.125))] {
-            let files = [("cpu/x/cpu.cfs_quota_us", quota), ("cpu/x/cpu.cfs_period_us", "10000\n")];
-            assert_eq!(cpu_quota(host("1:cpu,cpuacct:/x\n", mount, &files).path()), expected);
+        for (quota, expected) in [("-1\n", None), ("1250\n", Some((0.125, Some(3.0))))] {
+            let files = [
+                ("cpu/x/cpu.cfs_quota_us", quota),
+                ("cpu/x/cpu.cfs_period_us", "10000\n"),
+                ("cpu/x/cpuacct.usage", "3000000000\n"),
+            ];
+            let root = host("1:cpu,cpuacct:/x\n", mount, &files);
+            assert_eq!(cpu_quota(root.path()).map(|(cores, dir)| (cores, cpu_seconds(&dir))), expected);
         }
     }
 

@@ -19,7 +19,7 @@ use rustix::process::{
 };
 
 pub use super::socket_owners::SocketOwners;
-use super::{MemoryLimit, ProcessStats, cgroup};
+use super::{CpuLimit, CpuScope, MemoryLimit, ProcessStats, cgroup};
 
 /// Returns the memory that this process may use, or `None` if the operating system reports no limit.
 pub fn memory_limit() -> Option<MemoryLimit> {
@@ -45,11 +45,42 @@ fn clock_ms(clock: libc::clockid_t) -> Option<u64> {
     Some(u64::try_from(time.tv_sec).ok()? * 1000 + u64::try_from(time.tv_nsec).ok()? / 1_000_000)
 }
 
-/// Returns the number of cores that this process may use, which is a fraction under a cgroup's quota.
-pub fn cpu_limit() -> Option<f64> {
+/// Returns the CPU time that this process may use.
+pub fn cpu_limit() -> Option<CpuLimit> {
     // This is the number of CPUs in the affinity mask, or the quota rounded down if that is less.
     let whole = std::thread::available_parallelism().ok()?.get() as f64;
-    Some(cgroup::cpu_quota(Path::new("/")).filter(|quota| *quota < whole + 1.0).unwrap_or(whole))
+    if let Some((cores, dir)) = cgroup::cpu_quota(Path::new("/")).filter(|(quota, _)| *quota < whole + 1.0) {
+        return Some(CpuLimit { cores, scope: CpuScope::Cgroup(dir) });
+    }
+    let status = procfs::process::Status::from_file("/proc/self/status").ok();
+    let cpus = status.and_then(|status| status.cpus_allowed_list).unwrap_or_else(|| vec![(0, u32::MAX)]);
+    Some(CpuLimit { cores: whole, scope: CpuScope::Host(cpus) })
+}
+
+/// Returns the CPU time of all processes in `scope`, or `None` if the operating system does not report it.
+pub fn shared_cpu_seconds(scope: &CpuScope) -> Option<f64> {
+    match scope {
+        CpuScope::Cgroup(dir) => cgroup::cpu_seconds(dir),
+        CpuScope::Host(cpus) => {
+            let ticks = busy_ticks(&fs::read_to_string("/proc/stat").ok()?, cpus);
+            Some(ticks as f64 / procfs::ticks_per_second() as f64)
+        }
+    }
+}
+
+/// Returns the time for which `cpus` were not idle, from the text of `/proc/stat`. `procfs` drops the numbers
+/// of the CPUs, which have gaps if some are offline.
+pub(super) fn busy_ticks(stat: &str, cpus: &[(u32, u32)]) -> u64 {
+    /// The columns user, nice, system, irq, softirq and steal.
+    const BUSY_COLUMNS: [usize; 6] = [0, 1, 2, 5, 6, 7];
+    let of_cpu = |line: &str| {
+        let (cpu, columns) = line.strip_prefix("cpu")?.split_once(' ')?;
+        let cpu: u32 = cpu.parse().ok()?;
+        let busy = columns.split(' ').enumerate().filter(|(column, _)| BUSY_COLUMNS.contains(column));
+        let ticks = busy.filter_map(|(_, ticks)| ticks.parse::<u64>().ok());
+        cpus.iter().any(|(first, last)| (*first..=*last).contains(&cpu)).then(|| ticks.sum::<u64>())
+    };
+    stat.lines().filter_map(of_cpu).sum()
 }
 
 /// Returns the user and system CPU time of this process.

@@ -30,6 +30,24 @@ pub struct MemoryLimit {
     pub source: PathBuf,
 }
 
+/// The CPU time that a process may use.
+#[derive(Clone, PartialEq, Debug)]
+pub struct CpuLimit {
+    /// The number of cores, which is a fraction under a cgroup's quota.
+    pub cores: f64,
+    /// What the limit applies to. Other processes there take their CPU time from the same cores.
+    pub scope: CpuScope,
+}
+
+/// What a [`CpuLimit`] applies to.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum CpuScope {
+    /// The cgroup with this directory.
+    Cgroup(PathBuf),
+    /// These inclusive ranges of the host's CPUs.
+    Host(Vec<(u32, u32)>),
+}
+
 /// The resources that a process uses. A value is `None` if the operating system does not report it, or if it
 /// cannot be read, for example because the process is out of file descriptors.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]

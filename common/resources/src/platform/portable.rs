@@ -43,7 +43,12 @@ pub fn memory_limit() -> Option<MemoryLimit> {
 }
 
 /// Returns `None`, because the CPU limit is unknown.
-pub fn cpu_limit() -> Option<f64> {
+pub fn cpu_limit() -> Option<super::CpuLimit> {
+    None
+}
+
+/// Returns `None`, because the CPU time of other processes is unknown.
+pub fn shared_cpu_seconds(_: &super::CpuScope) -> Option<f64> {
     None
 }
 

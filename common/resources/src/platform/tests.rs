@@ -120,6 +120,7 @@ fn fallbacks_report_what_they_cannot_do() {
     assert_eq!(portable::anonymous_bytes(), None);
     assert_eq!(portable::process_stats().threads, None);
     assert_eq!((portable::cpu_seconds(), portable::cpu_limit()), (None, None));
+    assert_eq!(portable::shared_cpu_seconds(&CpuScope::Host(Vec::new())), None);
     let file = tempfile::tempfile().unwrap();
     assert_eq!(portable::enable_direct_io(&file).unwrap_err().kind(), io::ErrorKind::Unsupported);
     assert_eq!(portable::abstract_socket_address(b"a").unwrap_err().kind(), io::ErrorKind::Unsupported);
@@ -133,7 +134,16 @@ fn linux_reports_the_resources_of_the_process() {
     assert!(resident_bytes() > Some(0));
     assert!(anonymous_bytes() > Some(0));
     assert!(memory_limit().is_some());
-    assert!(cpu_seconds().is_some() && cpu_limit() > Some(0.0));
+    assert!(cpu_seconds().is_some() && cpu_limit().is_some_and(|limit| limit.cores > 0.0));
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn busy_time_of_the_host_covers_only_the_allowed_cpus() {
+    let stat =
+        "cpu  9 9 9 9 9 9 9 9 0 0\ncpu0 1 2 4 100 200 8 16 32 1 0\ncpu2 64 0 0 100 0 0 0 0 0 0\nctxt 5\n";
+    let ticks = |cpus| linux::busy_ticks(stat, &[cpus]);
+    assert_eq!([(0, 0), (1, 2), (0, 7)].map(ticks), [63, 64, 127]);
 }
 
 mod interop {

@@ -1,6 +1,9 @@
 {{- if .Values.init.enabled }}
 {{- $command := list "flotilla" "init" "--if-needed" "--timeout=5m" (printf "--cluster=%s" (include "flotilla.clusterId" .))
-  (printf "--shards=%d" (int .Values.init.shards)) (printf "--groups-per-node=%d" (int .Values.init.groupsPerNode)) }}
+  (printf "--shards=%d" (int .Values.init.shards)) }}
+{{- if .Values.init.groupsPerNode }}
+{{- $command = append $command (printf "--groups-per-node=%d" (int .Values.init.groupsPerNode)) }}
+{{- end }}
 {{- /* With every node as an endpoint, any node that has data prevents a second cluster. */}}
 {{- $pod := include "flotilla.clientPod" (list . "init" (include "flotilla.endpoints" .) $command) }}
 # This is not a Helm hook: `helm install --wait` would run it only once the nodes are ready, which they are not before

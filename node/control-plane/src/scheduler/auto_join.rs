@@ -1,17 +1,19 @@
-//! Creates groups as nodes arrive, if the cluster setting `groups-per-node` is set.
+//! Creates groups, if the cluster setting `auto-groups` or `groups-per-node` is set.
 //!
-//! `flotilla_shardctrler::growth` makes the decisions. This module adds the liveness of the nodes, and a
-//! delay, so that nodes that start together get their groups in one config and no shard moves twice.
+//! `flotilla_shardctrler::growth` makes the decisions. This module adds the liveness and the load of the
+//! nodes, and a delay, so that nodes that start together get their groups in one config and a burst of
+//! requests adds none.
 
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::PlanJoinResponse;
+use flotilla_proto::ctrl_v1::{PlanJoinResponse, Registry};
 use flotilla_proto::format;
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
-use flotilla_shardctrler::api::command::{AutoJoin, Join, Kind};
+use flotilla_shardctrler::api::command::{AutoJoin, Join, Kind, NewGroup};
 use flotilla_shardctrler::api::settings::GROUPS_PER_NODE_DELAY_SECONDS;
 use flotilla_shardctrler::api::{Code, Command};
+use flotilla_shardctrler::demand::{CpuUse, Measurements};
 use flotilla_shardctrler::growth::{self, Availability, Growth};
 use flotilla_shardctrler::placement::Health;
 use flotilla_types::limits::GROUPS_MAX;
@@ -20,6 +22,11 @@ use tonic::Status;
 use tracing::{debug, info};
 
 use super::liveness::Liveness;
+use super::{Scheduler, rebalance};
+
+/// How long a shortage must last before groups are created for it. It exceeds the time over which nodes
+/// average their CPU use, so that the work of the previous shard moves no longer counts.
+const SHORTAGE_DELAY: Duration = Duration::from_secs(15);
 
 pub(super) fn availability(liveness: &Liveness, node: u64) -> Availability {
     // A new leader plans nothing until it has heard from the nodes, but its status must not call them down.
@@ -34,13 +41,58 @@ pub(super) fn availability(liveness: &Liveness, node: u64) -> Availability {
     }
 }
 
-/// Compares the groups with the target of `groups-per-node`. Returns `None` if that setting is off.
-pub fn assess(liveness: &Liveness, machine: &ShardCtrler) -> Option<Growth> {
+/// Compares the groups with the target of `auto-groups` or `groups-per-node`. Returns `None` if both are off.
+pub fn assess(scheduler: &Scheduler, machine: &ShardCtrler) -> Option<Growth> {
+    let liveness = &scheduler.liveness;
     growth::assess(
         machine,
+        &measure(scheduler, machine),
         |node| availability(liveness, node),
         |it, node| liveness.has_stopped(node, it.gid),
     )
+}
+
+/// Collects what decides whether the load needs more groups.
+fn measure(scheduler: &Scheduler, machine: &ShardCtrler) -> Measurements {
+    let liveness = &scheduler.liveness;
+    let registry = machine.registry();
+    let mut measured = Measurements::default();
+    // The work of a backup ends by itself.
+    let is_backing_up = machine.migrations().values().any(|job| !job.state().is_terminal());
+    if is_backing_up || !registry.settings.is_some_and(|settings| settings.has_auto_groups()) {
+        return measured;
+    }
+    for node in registry.nodes.iter().filter(|record| !record.drained).map(|record| record.node) {
+        if liveness.disk_totals(node).is_some_and(|disk| disk.is_filling()) {
+            measured.filling_node.get_or_insert(node);
+        }
+        if let Some(usage) = liveness.usage(node)
+            && let Some(shared_percent) = usage.shared_cpu_percent
+            && availability(liveness, node) == Availability::Up
+        {
+            let cpu =
+                CpuUse { own_percent: usage.cpu_percent, shared_percent, apply_percent: usage.apply_percent };
+            measured.cpu.insert(node, cpu);
+        }
+    }
+    if measured.cpu.values().any(CpuUse::is_strained) {
+        let leaders = machine.live_groups().filter_map(|group| Some((group.gid, liveness.leader(group)?)));
+        measured.leaders = leaders.collect();
+        let loads = scheduler.reports.loads(machine).unwrap_or_default();
+        measured.traffic = loads.iter().map(rebalance::traffic).collect();
+        measured.traffic_min = rebalance::tolerance(scheduler, machine).traffic_min;
+    }
+    measured
+}
+
+/// Lists first, in each of `groups`, a node that leads the fewest groups. The first replica usually wins the
+/// first election, which saves a leader transfer.
+fn prefer_idle_leaders(liveness: &Liveness, registry: &Registry, groups: &mut [NewGroup]) {
+    let mut leaders: Vec<u64> = registry.groups.iter().filter_map(|group| liveness.leader(group)).collect();
+    for group in groups {
+        group.nodes.sort_by_cached_key(|node| leaders.iter().filter(|leader| *leader == node).count());
+        leaders.extend(group.nodes.first());
+    }
 }
 
 /// Answers `PlanJoin`.
@@ -72,15 +124,20 @@ pub struct AutoJoiner {
 
 impl AutoJoiner {
     /// Creates the missing groups, if they are due and nothing blocks them.
-    pub async fn poll(&mut self, liveness: &Liveness, controller: &Group<ShardCtrler>) {
+    pub async fn poll(&mut self, scheduler: &Scheduler, controller: &Group<ShardCtrler>) {
+        let liveness = &scheduler.liveness;
         let machine = controller.machine();
-        let Some(growth) = assess(liveness, &machine).filter(|growth| growth.missing() > 0) else {
+        let Some(growth) = assess(scheduler, &machine).filter(|growth| growth.missing() > 0) else {
             *self = Self::default();
             return;
         };
-        self.wanted.take_if(|(wanted, _)| *wanted != growth.wanted);
+        // A shortage during shard moves or a repair may be caused by them.
+        let is_disturbed = growth.shortage.is_some() && growth.blocker.is_some();
+        self.wanted.take_if(|(wanted, _)| *wanted != growth.wanted || is_disturbed);
         let (_, since) = self.wanted.get_or_insert_with(|| (growth.wanted, Instant::now()));
-        if since.elapsed() < Duration::from_secs(GROUPS_PER_NODE_DELAY_SECONDS) {
+        let delay =
+            growth.shortage.map_or(Duration::from_secs(GROUPS_PER_NODE_DELAY_SECONDS), |_| SHORTAGE_DELAY);
+        if since.elapsed() < delay {
             return;
         }
         if growth.blocker.is_some() {
@@ -90,10 +147,13 @@ impl AutoJoiner {
             }
             return;
         }
-        let Ok(groups) = growth::place(&machine, growth.missing(), |node| availability(liveness, node))
+        let Ok(mut groups) = growth::place(&machine, growth.missing(), |node| availability(liveness, node))
         else {
             return;
         };
+        if growth.shortage.is_some() {
+            prefer_idle_leaders(liveness, machine.registry(), &mut groups);
+        }
         let created = format::groups(groups.iter().map(|group| group.gid));
         let request = AutoJoin { revision: machine.registry().revision, join: Some(Join { groups }) };
         let command = Command { request_id: 0, now_ms: 0, kind: Some(Kind::AutoJoin(request)) };
@@ -102,9 +162,8 @@ impl AutoJoiner {
             Ok(response) if response.code() == Code::Ok => info!(
                 event = "auto_join",
                 config = response.config,
-                "the controller has created {created}, because groups-per-node is {} and {} nodes are up",
-                growth.groups_per_node,
-                growth.nodes
+                "the controller has created {created}, because {}",
+                growth.reason()
             ),
             Ok(response) => info!(reason = response.message, "the creation of {created} was refused"),
             Err(error) => debug!(%error, "failed to propose the creation of {created}"),

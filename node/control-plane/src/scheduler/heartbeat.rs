@@ -8,6 +8,7 @@ use flotilla_node_data::NodeContext;
 use flotilla_node_data::replica::HostedReplica;
 use flotilla_proto::ctrl_v1::{NodeHeartbeat, NodeUsage, node_heartbeat};
 use flotilla_raft_store::{DiskPressure, Group, StallCause, TRANSIENT_PRESSURE, blocking};
+use flotilla_types::cluster_version::THIRD;
 use flotilla_types::{NodeId, StateMachine};
 use parking_lot::Mutex;
 use tokio::time::{sleep_until, timeout_at};
@@ -142,12 +143,19 @@ impl HeartbeatSender {
     }
 
     fn usage(&self, data_bytes: u64) -> NodeUsage {
-        let cpu_percent = self.context.cpu.percent().unwrap_or(0);
+        let cpu = self.context.cpu.recent();
+        let detailed = cpu.filter(|_| self.context.topology.current().config.cluster_version >= THIRD);
         let space = self.context.store.space();
         let current = spare_bytes(&self.context);
         let is_short = space.pressure() != DiskPressure::None && space.pressure_age() >= TRANSIENT_PRESSURE;
         let spare_bytes = if is_short { current } else { self.disk.lock().spare_bytes(current) };
-        NodeUsage { cpu_percent, data_bytes, spare_bytes }
+        NodeUsage {
+            cpu_percent: cpu.map_or(0, |cpu| cpu.own_percent),
+            shared_cpu_percent: detailed.map(|cpu| cpu.shared_percent),
+            apply_percent: detailed.map_or(0, |cpu| cpu.apply_percent),
+            data_bytes,
+            spare_bytes,
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! It keeps the number of replicas that the cluster setting `replicas` asks for, moves them off lost,
 //! drained and nearly full nodes, replaces those that have stopped, and balances replicas, leaders and (if
-//! enabled) shards. If enabled, it also creates groups for new nodes (`auto_join`).
+//! enabled) shards. If enabled, it also creates groups for new nodes and for the load (`auto_join`).
 //!
 //! ```text
 //!   every node --heartbeat, 1 s--> liveness --+                  +--> ChangeReplicas (proposed)
@@ -176,8 +176,7 @@ impl Scheduler {
             leader: None,
             nodes: health.iter().map(node).collect(),
             blockers: self.liveness.blockers(),
-            auto_join: auto_join::assess(&self.liveness, &machine)
-                .map_or_else(String::new, |it| it.to_string()),
+            auto_join: auto_join::assess(self, &machine).map_or_else(String::new, |it| it.to_string()),
             balancing: self.balancing.lock().describe(),
             shard_balancing: shards.description,
             shard_balancing_is_manual: shards.is_manual,
@@ -233,7 +232,7 @@ impl SchedulerLoop {
         let nodes = machine.registry().nodes.iter().map(|record| record.node);
         if !self.scheduler.liveness.is_warming_up(nodes) {
             self.schedule_replicas(&machine).await;
-            self.auto_joiner.poll(&self.scheduler.liveness, &self.group).await;
+            self.auto_joiner.poll(&self.scheduler, &self.group).await;
         }
         self.balance_leaders(&self.group.machine()).await;
     }

@@ -85,7 +85,7 @@ impl LoadReports {
 
     /// Returns the load of each shard as reported by its owner, or a message for the operator if one is
     /// missing.
-    fn loads(&self, machine: &ShardCtrler) -> Result<Vec<ShardLoad>, String> {
+    pub(super) fn loads(&self, machine: &ShardCtrler) -> Result<Vec<ShardLoad>, String> {
         let reports = self.0.lock();
         let shards = &machine.latest_config().shards;
         let mut loads = vec![None; shards.len()];

@@ -135,7 +135,7 @@ pub async fn report_loads(context: Arc<NodeContext>) {
     let mut last_sample = Instant::now();
     for tick in 1u32.. {
         sleep_until(store.aligned_deadline(SAMPLE_INTERVAL)).await;
-        cpu.sample();
+        cpu.sample(store.metrics().apply.snapshot().sum, context.replicas.shard_groups().len());
         let mut led = BTreeSet::new();
         led_groups().for_each(|group| led.extend(group.machine().served_shards()));
         // The scheduler plans nothing while a shard has no rate, so a first one is reported at once.

@@ -13,8 +13,18 @@ impl ClusterSettings {
     /// Returns whether the scheduler moves shards by load. If `auto_rebalance` is unset, it does so in a
     /// cluster that creates its own groups, from the cluster version that keeps an operator's moves in place.
     pub fn rebalances(&self, version: u32) -> bool {
-        let by_default = self.groups_per_node.unwrap_or(0) > 0 && version >= cluster_version::SECOND;
+        let by_default = self.creates_groups() && version >= cluster_version::SECOND;
         self.auto_rebalance.map_or(by_default, |value| value == 1)
+    }
+
+    /// Returns whether the scheduler creates groups, by `auto_groups` or by `groups_per_node`.
+    pub fn creates_groups(&self) -> bool {
+        self.has_auto_groups() || self.groups_per_node.unwrap_or(0) > 0
+    }
+
+    /// Returns whether the number of groups follows the load.
+    pub fn has_auto_groups(&self) -> bool {
+        self.auto_groups == Some(1)
     }
 
     /// Returns the time for which a watched shard retains its events, in milliseconds.
@@ -39,7 +49,7 @@ pub const WATCH_KEEP_BYTES_DEFAULT: u64 = 2 * 1024 * 1024 * 1024;
 /// The greatest `groups_per_node`.
 pub const GROUPS_PER_NODE_MAX: u32 = 64;
 
-/// How long the target of `groups_per_node` must have been unchanged before the scheduler creates groups.
+/// How long the number of nodes must have been unchanged before the scheduler creates groups for them.
 pub const GROUPS_PER_NODE_DELAY_SECONDS: u64 = 5;
 
 /// The value that `flotilla init` gives `replicas`, unless it is told another.
@@ -129,7 +139,7 @@ pub const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: "auto-rebalance",
-        description: "move shards by load (1: on, 0: off; default: on with groups-per-node)",
+        description: "move shards by load (1: on, 0: off; default: on if groups are automatic)",
         default: 0,
         duration_unit: None,
         range: (0, 1),
@@ -218,8 +228,18 @@ pub const SETTINGS: &[Setting] = &[
         set: |settings, value| settings.replicas = value,
     },
     Setting {
+        name: "auto-groups",
+        description: "create groups as the nodes and the load need them (1: on, 0: off)",
+        default: 0,
+        duration_unit: None,
+        range: (0, 1),
+        cluster_version: cluster_version::THIRD,
+        get: |settings| settings.auto_groups,
+        set: |settings, value| settings.auto_groups = value,
+    },
+    Setting {
         name: "groups-per-node",
-        description: "create groups until there are this many per node (0: disabled)",
+        description: "instead, create groups until there are this many per node (0: none)",
         default: 0,
         duration_unit: None,
         range: (0, GROUPS_PER_NODE_MAX as u64),

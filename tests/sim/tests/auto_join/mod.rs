@@ -1,5 +1,7 @@
 //! The controller creates groups as nodes arrive: once, whatever happens to its leader.
 
+mod load;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -54,7 +54,7 @@ fn simulate(nodes: u64, settings: &[(&str, &str)], script: impl AsyncFnOnce(Clus
 
 /// Like [`simulate`], in a cluster that chooses its own groups, as after `flotilla init`.
 fn simulate_default(script: impl AsyncFnOnce(Cluster)) {
-    simulate(3, &[("groups-per-node", "1")], script);
+    simulate(3, &[("auto-groups", "1")], script);
 }
 
 async fn read_forever(world: Arc<World>, node: HostId, shard: u32) {

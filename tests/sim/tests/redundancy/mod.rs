@@ -20,8 +20,8 @@ fn start(world: &Arc<World>, node: u64, zone: &str) {
     world.start_with(node, NodeOptions { zone: zone.to_owned(), ..world.node_options(node) });
 }
 
-/// Runs `script` on a cluster of node 1 in `zone`, with the settings of a plain `flotilla init`. Afterwards
-/// the earlier keys must exist and be writable.
+/// Runs `script` on a cluster of node 1 in `zone`, as after `flotilla init --groups-per-node 1`.
+/// Afterwards the earlier keys must exist and be writable.
 fn simulate(zone: &str, script: impl AsyncFnOnce(Arc<World>, Client)) {
     let plan = SimPlan { controllers: 1, ..scripted::plan(5, 6, Vec::new()) };
     scripted::with_world(plan, async |world| {

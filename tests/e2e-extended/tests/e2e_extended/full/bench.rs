@@ -166,7 +166,7 @@ async fn bench_restart_reports_write_gaps() {
     let dir = temp_dir.path().join("cluster");
     let base = ports::allocate_base(3);
     let _down = DownGuard(&dir);
-    run_local("up", &dir, &["--base-port", &base.to_string(), "--shards", "8", "--detach"])
+    run_local("up", &dir, &["--base-port", &base.to_string(), "--shards", "8", "--groups", "2", "--detach"])
         .await
         .expect(0, &[]);
     let endpoints = [1, 2, 3].map(|node| format!("127.0.0.1:{}", base + node)).join(",");

@@ -1,4 +1,4 @@
-//! Groups whose gid is chosen automatically: the setting `groups-per-node`, and `ctl join --count`.
+//! Groups whose gid is chosen automatically: `auto-groups`, `groups-per-node` and `ctl join --count`.
 
 use std::time::Duration;
 
@@ -40,23 +40,23 @@ async fn new_node_gets_a_group_and_shards_under_load() {
     let cluster = Cluster::builder().nodes(4).shards(8).start_uninitialised().await;
     cluster.kill9(&[4]);
     let init = ["init", "--shards", "8", "--if-needed"];
-    cluster.flotilla_with_timeout("60s", &init).await.expect(0, &["created groups 1,2,3"]);
+    cluster.flotilla_with_timeout("60s", &init).await.expect(0, &["created group 1"]);
     cluster.flotilla(&["ctl", "settings", "balance-replicas-after=1h"]).await.expect(0, &[]);
     let client = cluster.client().await;
     let appenders = Appenders::start(&cluster, 3).await;
 
     cluster.restart(&[4]);
-    eventually("group 4 has joined on node 4", Duration::from_secs(90), async || {
+    eventually("group 2 has joined on node 4", Duration::from_secs(90), async || {
         let registry = client.admin().registry().await.map_err(|error| error.to_string())?;
         let status = client.admin().scheduler_status().await.map(|status| status.auto_join);
-        registry.group(4).filter(|group| group.has_replica_on(4)).map(drop).ok_or(format!("{status:?}"))
+        registry.group(2).filter(|group| group.has_replica_on(4)).map(drop).ok_or(format!("{status:?}"))
     })
     .await;
     let config = cluster.wait_settled(&client).await;
-    assert_eq!((config.num, shards_of(&config, 4).len()), (2, 2));
+    assert_eq!((config.num, shards_of(&config, 2).len()), (2, 4));
     appenders.wait_for_acks(20).await;
     appenders.stop_and_verify(&client).await;
-    cluster.flotilla(&["ctl", "nodes"]).await.expect(0, &["groups-per-node=1 asks", "the cluster has 4"]);
+    cluster.flotilla(&["ctl", "nodes"]).await.expect(0, &["auto-groups asks", "the cluster has 2"]);
     wait_for_status(&cluster, 0, "balancing is pending: group").await;
 
     // A repeated `init` does not undo what the operator has changed since.
