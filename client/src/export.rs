@@ -93,15 +93,7 @@ impl Export {
     /// Fails if the user may not read the prefix or a node runs an older release. Times out if a shard stays
     /// unavailable, a transaction stays open or too many exports run. It follows a cutover like a scan.
     pub fn begin(client: &Client, prefix: Bytes) -> BoxFuture<'_, Result<Self, ClientError>> {
-        Box::pin(async move {
-            loop {
-                let pinned = client.pinned();
-                match Self::begin_pinned(&pinned, prefix.clone()).await {
-                    Err(_) if pinned.has_successor() => {}
-                    result => return result,
-                }
-            }
-        })
+        Box::pin(client.start_pinned(move |pinned| Self::begin_pinned(pinned, prefix.clone())))
     }
 
     fn begin_pinned(client: &Client, prefix: Bytes) -> BoxFuture<'_, Result<Self, ClientError>> {

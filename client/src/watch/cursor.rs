@@ -65,8 +65,35 @@ impl WatchCursor {
     }
 
     /// Sets the position in `shard`, which must be one of the cursor's.
-    pub(super) fn set(&mut self, shard: ShardId, version: u64) {
+    #[doc(hidden)]
+    pub fn set(&mut self, shard: ShardId, version: u64) {
         self.0.versions[(shard.get() - self.0.first_shard) as usize] = version;
+    }
+
+    /// Returns the position in `shard`, which must be one of the cursor's.
+    #[doc(hidden)]
+    pub fn position(&self, shard: ShardId) -> u64 {
+        self.0.versions[(shard.get() - self.0.first_shard) as usize]
+    }
+
+    /// Returns the cursor of a watch that needs only `shard`, which must be one of this cursor's.
+    #[doc(hidden)]
+    pub fn of_shard(&self, shard: ShardId) -> Self {
+        let versions = vec![self.position(shard)];
+        Self(Encoded { cluster: self.0.cluster.clone(), first_shard: shard.get(), versions, ..self.0 })
+    }
+
+    /// Returns whether no position is behind that of `other`, which must have the same shards.
+    #[doc(hidden)]
+    pub fn has_reached(&self, other: &Self) -> bool {
+        self.0.versions.iter().zip(&other.0.versions).all(|(own, other)| own >= other)
+    }
+
+    /// Returns the later position in each shard. `other` must have the same shards.
+    #[doc(hidden)]
+    pub fn merged(&self, other: &Self) -> Self {
+        let versions = self.0.versions.iter().zip(&other.0.versions).map(|(own, other)| *own.max(other));
+        Self(Encoded { cluster: self.0.cluster.clone(), versions: versions.collect(), ..self.0 })
     }
 
     /// Returns the last version that was consumed in each shard. This is for tests and diagnostics.

@@ -6,7 +6,8 @@
 //!
 //! 1. The watch gets a position, which turns the feed on. A page that was read earlier could contain a key
 //!    whose expiry is never recorded.
-//! 2. It reads a page, which shows a range of keys at one version of the shard.
+//! 2. It reads a page, which shows a range of keys at one version of the shard. Shards whose lists have
+//!    reached the same key share a page.
 //! 3. It polls until its position reaches that version, and then repeats step 2.
 //!
 //! An event is dropped if the list shows its effect: if its key is in the latest page and its version is not
@@ -152,7 +153,7 @@ impl Feed {
 }
 
 /// Returns the position of the last event of the transaction that made `event`.
-fn last_position(event: &Event) -> u64 {
+pub(super) fn last_position(event: &Event) -> u64 {
     event.version.saturating_add(event.distance_to_last)
 }
 

@@ -8,11 +8,13 @@
 //! * [`feed`] tracks what was *received* from each shard, and merges a list with the events.
 //! * [`Watch`] queues the items of one response, and its [`cursor`] tracks what was *returned*. No request
 //!   starts while that queue has items.
+//! * [`shared`] reads many ranges with one poller, for the watchers of a gateway.
 
 mod cursor;
 mod feed;
 mod poller;
 mod requests;
+pub mod shared;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -241,13 +243,9 @@ impl Watch {
         options: WatchOptions,
         mode: Mode,
     ) -> Result<Self, ClientError> {
-        loop {
-            let pinned = client.pinned();
-            match Self::open_pinned(&pinned, range.clone(), options.clone(), mode).await {
-                Err(_) if pinned.has_successor() => {}
-                result => return result,
-            }
-        }
+        client
+            .start_pinned(move |pinned| Self::open_pinned(pinned, range.clone(), options.clone(), mode))
+            .await
     }
 
     fn open_pinned(
@@ -263,7 +261,7 @@ impl Watch {
             validate(&range, &options, &shards)?;
             let WatchOptions { from, keys_only, progress_interval: wait, fail_when_unavailable } = options;
             let failure_time_max = fail_when_unavailable.then(|| client.timeout().saturating_add(wait));
-            let options = PollOptions { range, keys_only, wait, failure_time_max };
+            let options = PollOptions { range, shared: None, keys_only, wait, failure_time_max };
             let mut cursor = WatchCursor::new(&registry, &shards);
             let mut steps = VecDeque::new();
             let resumed = from.as_ref().filter(|from| from.has_same_cluster(&cursor));
@@ -432,6 +430,15 @@ impl Watch {
         })
     }
 
+    /// Makes the polls wait for no event until the watch has reached `target`, a cursor of its range.
+    #[doc(hidden)]
+    pub fn catch_up_to(&mut self, target: &WatchCursor) {
+        for (shard, feed) in &mut self.feeds {
+            feed.sync_version = feed.sync_version.max(target.position(*shard));
+        }
+        self.poller.interrupt(&self.feeds);
+    }
+
     /// Returns the shard of `key`, which tells a cache whether a [`WatchItem::Reset`] discards the key.
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
         shard_of_key(key, self.shards)
@@ -495,8 +502,10 @@ impl Watch {
 
     fn on_response(&mut self, response: Response) -> Result<(), ClientError> {
         match response {
-            Response::Page { shard, rows, version, next } => {
-                self.feed(shard).on_page(version, next);
+            Response::Page { versions, rows, next } => {
+                for (shard, version) in versions {
+                    self.feed(shard).on_page(version, next.clone());
+                }
                 self.steps.extend(rows.into_iter().map(|row| Step::Return(WatchItem::Listed(row))));
             }
             Response::Changes(changes) => {

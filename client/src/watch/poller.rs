@@ -17,9 +17,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use flotilla_proto::kv_v1::feed::{FeedPosition, ShardChanges};
-use flotilla_proto::kv_v1::{ChangesRequest, Code, ScanRequest};
+use flotilla_proto::kv_v1::feed::{FeedPosition, ShardChanges, SharedPoll};
+use flotilla_proto::kv_v1::{ChangesRequest, Code, ScanRequest, ScanValidation};
 use flotilla_types::ShardId;
+use flotilla_types::cluster_version::THIRD;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use tokio::sync::mpsc;
@@ -41,6 +42,12 @@ const LAST_REQUEST_TIME_MIN: Duration = Duration::from_millis(500);
 const PAGES_PER_POLL_MAX: u32 = 16;
 /// The maximum number of rows in a page of a list.
 const PAGE_ROWS: u32 = 1000;
+/// The maximum number of shards in the first page of their list, which is as many as a leader covers.
+const FIRST_PAGE_SHARDS_MAX: usize = 1024;
+/// The same for later pages. Their shards have many keys, and each page costs a seek in each shard.
+const PAGE_SHARDS_MAX: usize = 64;
+/// For how long restarts may keep a group from responding. Its next poll is then one that is not cancelled.
+const RESTARTS_TIME_MAX: Duration = Duration::from_millis(50);
 
 pub(super) type Feeds = BTreeMap<ShardId, Feed>;
 
@@ -48,6 +55,8 @@ pub(super) type Feeds = BTreeMap<ShardId, Feed>;
 #[derive(Clone, Debug)]
 pub(super) struct PollOptions {
     pub range: ScanRange,
+    /// The gaps in the range, if the watch is a shared one.
+    pub shared: Option<SharedPoll>,
     pub keys_only: bool,
     /// How long a leader waits for an event.
     pub wait: Duration,
@@ -65,6 +74,8 @@ pub(super) struct Poller {
     last_gid: u64,
     pages_since_poll: BTreeMap<u64, u32>,
     failures: BTreeMap<ShardId, Failures>,
+    /// When a restart first cancelled a poll of each group that has not responded since.
+    restarted_at: BTreeMap<u64, Instant>,
 }
 
 struct Request {
@@ -82,6 +93,7 @@ enum RequestKind {
     LongPoll,
     /// A poll that does not wait for events.
     ShortPoll,
+    /// A page, and the shard by which it is routed.
     Page(ShardId),
 }
 
@@ -110,6 +122,7 @@ impl Poller {
             last_gid: 0,
             pages_since_poll: BTreeMap::new(),
             failures: BTreeMap::new(),
+            restarted_at: BTreeMap::new(),
         }
     }
 
@@ -134,7 +147,8 @@ impl Poller {
     ) -> Result<BTreeMap<ShardId, ShardChanges>, ClientError> {
         let range = options.range.clone();
         let failure_time_max = Some(client.timeout());
-        let options = PollOptions { range, keys_only: true, wait: Duration::ZERO, failure_time_max };
+        let wait = Duration::ZERO;
+        let options = PollOptions { range, shared: None, keys_only: true, wait, failure_time_max };
         let mut poller = Self::new(client.clone(), options, pending.keys().copied().collect());
         let mut results = BTreeMap::new();
         while !pending.is_empty() {
@@ -177,6 +191,26 @@ impl Poller {
             request.is_waiting() && request.shards.iter().any(|shard| feeds[shard].is_behind())
         };
         self.idle.extend(self.requests.extract_if(.., is_late).flat_map(|(_, request)| request.shards));
+    }
+
+    /// Returns whether all requests are long polls, which [`Poller::restart`] may cancel.
+    pub fn can_restart(&self) -> bool {
+        self.requests.values().all(|request| request.kind == RequestKind::LongPoll)
+    }
+
+    /// Discards all requests and their responses. The next ones are for `options` and the shards of `feeds`.
+    pub fn restart(&mut self, options: PollOptions, feeds: &Feeds) {
+        for gid in std::mem::take(&mut self.requests).into_keys() {
+            self.restarted_at.entry(gid).or_insert_with(Instant::now);
+        }
+        self.options = options;
+        self.idle = feeds.keys().copied().collect();
+        self.failures.retain(|shard, _| feeds.contains_key(shard));
+    }
+
+    /// Returns the shards whose requests have been failing for at least `time`.
+    pub fn failing_shards(&self, time: Duration) -> impl Iterator<Item = ShardId> {
+        self.failures.iter().filter(move |(_, failures)| failures.time >= time).map(|(shard, _)| *shard)
     }
 
     /// Cancels all requests.
@@ -230,13 +264,15 @@ impl Poller {
         let first = self.client.context().env.random.below(shards.len() as u64);
         shards.rotate_left(usize::try_from(first).unwrap_or(0));
         let page = shards.iter().find_map(|shard| Some((*shard, feeds[shard].page_to_read()?)));
-        let needs_poll = shards.iter().any(|shard| feeds[shard].needs_short_poll());
+        let is_starved = self.restarted_at.get(&gid).is_some_and(|at| at.elapsed() >= RESTARTS_TIME_MAX);
+        let needs_poll = is_starved || shards.iter().any(|shard| feeds[shard].needs_short_poll());
         let pages = self.pages_since_poll.remove(&gid).unwrap_or(0);
         let deadline = self.deadline(&shards);
         let (kind, call) = match page {
             Some((shard, next)) if pages == 0 || (pages < PAGES_PER_POLL_MAX && !needs_poll) => {
                 self.pages_since_poll.insert(gid, pages + 1);
-                (RequestKind::Page(shard), self.page_call(shard, next, deadline))
+                let listed = self.page_shards(shard, next, &shards, feeds);
+                (RequestKind::Page(listed[0]), self.page_call(&listed, next, deadline))
             }
             None if !needs_poll => {
                 (RequestKind::LongPoll, self.poll_call(gid, &shards, feeds, self.options.wait, deadline))
@@ -255,9 +291,33 @@ impl Poller {
         Instant::now() + left.map_or(REQUEST_TIMEOUT, |left| left.min(REQUEST_TIMEOUT))
     }
 
-    fn page_call(&self, shard: ShardId, next: &NextPage, deadline: Instant) -> Call {
+    /// Returns `shard` and those of `shards` that can share its `next` page, in ascending order. A shard that
+    /// has failed is read alone, so that it blocks no other.
+    fn page_shards(
+        &self,
+        shard: ShardId,
+        next: &NextPage,
+        shards: &[ShardId],
+        feeds: &Feeds,
+    ) -> Vec<ShardId> {
+        if self.failures.contains_key(&shard) || self.client.config().cluster_version < THIRD {
+            return vec![shard];
+        }
+        let can_share = |other: &ShardId| {
+            feeds[other].page_to_read().is_some_and(|page| page.cursor == next.cursor)
+                && !self.failures.contains_key(other)
+        };
+        let count = if next.cursor.is_empty() { FIRST_PAGE_SHARDS_MAX } else { PAGE_SHARDS_MAX };
+        let mut listed: Vec<_> = shards.iter().copied().filter(can_share).take(count).collect();
+        listed.sort_unstable();
+        listed
+    }
+
+    fn page_call(&self, shards: &[ShardId], next: &NextPage, deadline: Instant) -> Call {
         let request = ScanRequest {
-            shards: vec![shard.get()],
+            shards: shards.iter().map(|shard| shard.get()).collect(),
+            // The summary has the write counter of each shard.
+            validation: (shards.len() > 1).then(ScanValidation::default),
             limit: PAGE_ROWS,
             keys_only: self.options.keys_only,
             cursor: next.cursor.clone(),
@@ -285,7 +345,10 @@ impl Poller {
         let wait_ms = to_wait_ms(wait);
         let account = self.client.account;
         let follow = !wait.is_zero();
-        let request = ChangesRequest { gid, positions, start, end, keys_only, wait_ms, account, follow };
+        // An older node sends the events of the gaps too.
+        let shared = self.options.shared.clone().filter(|_| self.client.config().cluster_version >= THIRD);
+        let request =
+            ChangesRequest { gid, positions, start, end, keys_only, wait_ms, account, follow, shared };
         requests::poll(self.client.clone(), request, deadline)
     }
 
@@ -311,6 +374,7 @@ impl Poller {
     ) -> Result<Option<Response>, ClientError> {
         let Completion { elapsed, bytes, received } = completion.ok_or(ClientError::Stopped)?;
         let Received { result, is_last } = received;
+        self.restarted_at.remove(&gid);
         let request = &self.requests[&gid];
         request.response_bytes.fetch_sub(bytes, Ordering::Relaxed);
         let kind = request.kind;
@@ -324,9 +388,9 @@ impl Poller {
                 self.retry_unread_shards(&shards, &mut changes, elapsed, feeds)?;
                 Ok((!changes.is_empty()).then_some(Response::Changes(changes)))
             }
-            Ok(page @ Response::Page { shard, .. }) => {
-                self.failures.remove(&shard);
-                Ok(Some(page))
+            Ok(Response::Page { versions, rows, next }) => {
+                self.failures.retain(|shard, _| !versions.contains_key(shard));
+                Ok(Some(Response::Page { versions, rows, next }))
             }
             Err(mut error) if error.is_retryable() => {
                 tracing::debug!(%error, "a request of a watch failed; retrying");

@@ -1,4 +1,4 @@
-//! The two requests of a watch: a long poll of several shards, and one page of the list of one shard.
+//! The two requests of a watch: a long poll of several shards, and one page of their list.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::feed::{EventKind, ShardChanges};
 use flotilla_proto::kv_v1::{ChangesRequest, ChangesResponse, Code, ScanRequest};
-use flotilla_types::{Bytes, ShardId};
+use flotilla_types::{Bytes, ShardId, shard_of_key};
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
@@ -32,10 +32,9 @@ pub(super) enum Response {
     /// The result of each polled shard, except of those that were polled from now and have no position yet.
     Changes(BTreeMap<ShardId, ShardChanges>),
     Page {
-        shard: ShardId,
+        /// The shards that the page covers, with their write counters when it was read.
+        versions: BTreeMap<ShardId, u64>,
         rows: Vec<ScannedKey>,
-        /// The shard's write counter when the page was read.
-        version: u64,
         next: Option<NextPage>,
     },
 }
@@ -121,21 +120,27 @@ async fn next_changes(
             changes.insert(shard, found);
         }
     }
-    if !made_progress {
+    // A shared watch sends a poll without a wait only after a restart, and all its watchers would wait here.
+    if !made_progress && (call.request.shared.is_none() || !call.wait().is_zero()) {
         sleep_until(started + IDLE_POLL_TIME_MIN).await;
     }
     Ok(changes)
 }
 
-/// Reads the page of `request`, which must name one shard: a response has the version of its first shard
-/// only.
+/// Reads the page of `request`. It covers the first shard, and each other one whose write counter the
+/// response's summary reveals.
 pub(super) async fn read_page(
     client: &Client,
     request: ScanRequest,
     deadline: Instant,
 ) -> Result<Response, ClientError> {
-    let shard = ShardId(request.shards[0]);
+    let first = ShardId(request.shards[0]);
     let (gid, page) = scan::fetch_page(client, request, deadline).await?;
+    let summary = page.summary.unwrap_or_default();
+    // A shard with a locked key reports 0 in place of its counter.
+    let known = summary.shards.iter().filter(|it| it.written != 0 || !summary.is_locked);
+    let mut versions: BTreeMap<_, _> = known.map(|it| (ShardId(it.shard), it.written)).collect();
+    versions.insert(first, page.version);
     let decode = |cursor: Bytes| match ScanCursor::decode(&cursor) {
         Ok(ScanCursor { key }) => Ok(NextPage { cursor, key: key.into() }),
         Err(error) => {
@@ -143,8 +148,10 @@ pub(super) async fn read_page(
         }
     };
     let next = Some(page.cursor).filter(|cursor| !cursor.is_empty()).map(decode).transpose()?;
-    let rows = page.rows.into_iter().map(|row| scan::to_scanned_key(gid, row)).collect();
-    Ok(Response::Page { shard, rows, version: page.version, next })
+    let shards = client.registry().shards;
+    let covered = page.rows.into_iter().filter(|row| versions.contains_key(&shard_of_key(&row.key, shards)));
+    let rows = covered.map(|row| scan::to_scanned_key(gid, row)).collect();
+    Ok(Response::Page { versions, rows, next })
 }
 
 /// The `Changes` RPC. It fails as a whole if a shard is refused permanently, except with `Compacted`.

@@ -17,6 +17,7 @@ use super::list::{bytes_field, value_field};
 use super::request::ApiRequest;
 use crate::error::Error;
 use crate::gateway::Gateway;
+use crate::watch::Response as WatchResponse;
 
 /// The second header keeps nginx from buffering the stream.
 const HEADERS: [(&str, &str); 2] = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
@@ -36,7 +37,7 @@ pub(super) async fn watch(gateway: &Gateway, request: ApiRequest) -> Result<Resp
     let keys_only = keys_only.flag()?;
     let list = list.flag()?;
     let watch = v1::WatchRequest { key, prefix, start, end, cursor, keys_only, list };
-    let responses = gateway.watch(&request.call, watch, 1).await?;
+    let responses = gateway.watch_responses(&request.call, watch, 1).await?;
     let quota = request.call.quota;
     let messages =
         responses.map(move |item| Ok::<_, Infallible>(quota.track(message(item, keys_only).into())));
@@ -45,17 +46,24 @@ pub(super) async fn watch(gateway: &Gateway, request: ApiRequest) -> Result<Resp
 
 /// Formats a response with at most one event. An error is not named `error`, which is the event by which an
 /// `EventSource` reports a broken connection.
-fn message(item: Result<v1::WatchResponse, Error>, keys_only: bool) -> String {
-    let (name, data, cursor) = match item {
-        Err(error) => ("failure".to_owned(), ApiError::from(error).to_json(), String::new()),
-        Ok(v1::WatchResponse { events, cursor }) => match events.first() {
-            None => ("progress".to_owned(), json!({}), cursor),
-            Some(event) => (event.kind().as_str_name().to_lowercase(), event_json(event, keys_only), cursor),
-        },
+fn message(item: Result<WatchResponse, Error>, keys_only: bool) -> String {
+    let response = match item {
+        Ok(response) => response,
+        Err(error) => return format!("event: failure\ndata: {}\n\n", ApiError::from(error).to_json()),
     };
-    // An empty id would make an `EventSource` forget the previous one.
-    let id = if cursor.is_empty() { cursor } else { format!("id: {cursor}\n") };
-    format!("event: {name}\n{id}data: {data}\n\n")
+    let (name, data) = match response.events.first() {
+        None => ("progress".to_owned(), "{}"),
+        Some(event) => {
+            // Only watches with the same `keys_only` share an event.
+            let json = event.json.get_or_init(|| event_json(&event.message, keys_only).to_string());
+            (event.message.kind().as_str_name().to_lowercase(), json.as_str())
+        }
+    };
+    match response.cursor_text() {
+        // An empty id would make an `EventSource` forget the previous one.
+        "" => ["event: ", &name, "\ndata: ", data, "\n\n"].concat(),
+        cursor => ["event: ", &name, "\nid: ", cursor, "\ndata: ", data, "\n\n"].concat(),
+    }
 }
 
 fn event_json(event: &v1::Event, keys_only: bool) -> Value {

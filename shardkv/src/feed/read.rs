@@ -134,7 +134,9 @@ fn examine(
         changes.through = event.version;
         budget.events -= 1;
         budget.bytes = budget.bytes.saturating_sub(event.size());
-        let is_in_range = event.key >= query.start && (query.end.is_empty() || event.key < query.end);
+        let is_in_range = event.key >= query.start
+            && (query.end.is_empty() || event.key < query.end)
+            && !query.shared.as_ref().is_some_and(|shared| shared.skips(&event.key));
         if is_in_range && event.kind() != EventKind::Skipped && !is_reserved(&event.key) {
             event.rows = Vec::new();
             if query.keys_only || event.value_type().is_collection() {

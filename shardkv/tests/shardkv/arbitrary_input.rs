@@ -477,6 +477,7 @@ proptest! {
             let output = (rows_max % 3) as i32;
             let validation = seal.then(|| ScanValidation { output, as_of_ms: now_ms, ..Default::default() });
             let scan = ScanQuery {
+                by_shard_from: (!seal && rows_max % 2 == 1).then(|| end.clone()),
                 shards,
                 start,
                 end,
@@ -492,7 +493,7 @@ proptest! {
         }
         let position = |after| FeedPosition { shard: shard.get(), after };
         let positions = [None, Some(0), Some(now_ms)].map(position).to_vec();
-        let changes = ChangesQuery { positions, start: start.clone(), end, keys_only: seal, bytes_max };
+        let changes = ChangesQuery { positions, shared: None, start: start.clone(), end, keys_only: seal, bytes_max };
         group.leader.query(Query::Changes(changes));
         group.leader.query(Query::Get { shard, key: start, now_ms, locks });
         group.leader.query(Query::ReadTxn { part, now_ms });

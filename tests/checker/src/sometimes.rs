@@ -52,6 +52,7 @@ pub const ALL: [SometimesAssertion; 86] = [
     sometimes("txn_read_retried", "a key changed between the two rounds of a read"),
     sometimes("bank_reads", "the bank's total was checked"),
     sometimes("watch_events", "a watcher received an event"),
+    sometimes("watch_events_of_gateway", "a watcher received an event through the gateway"),
     sometimes("watch_expired", "a watcher saw a key expire"),
     sometimes("watch_resumes", "a watcher resumed from its cursor"),
     sometimes("watch_compacted", "a watcher fell behind the retention"),

@@ -89,7 +89,8 @@ fn run_queries(group: &Group, command: &Command, frame: &[u8]) {
         group.leader.query(Query::Scan { scan, now_ms });
     }
     let positions = vec![FeedPosition { shard: shard.get(), after: Some(choices.below(4)) }];
-    let changes = ChangesQuery { positions, start: key.clone(), end, keys_only: seal, bytes_max };
+    let changes =
+        ChangesQuery { positions, shared: None, start: key.clone(), end, keys_only: seal, bytes_max };
     group.leader.query(Query::Changes(changes));
     group.leader.query(Query::Get { shard, key, now_ms, locks });
 }

@@ -551,6 +551,7 @@ impl SimPlan {
             list_clients: self.txn_clients - bank_clients,
             bank_clients,
             watchers: self.watchers,
+            watches_gateway: self.workload.uses_gateway && self.continuous.is_none(),
             think_time: Duration::ZERO..Duration::from_millis(rng.one_of(&[50, 150, 400])) * slowdown,
             watcher_pause: Duration::ZERO..Duration::from_millis(rng.one_of(&[200, 2_000, 8_000])),
             retention: if may_compact { Duration::ZERO } else { DEFAULT_RETENTION },

@@ -76,6 +76,11 @@ impl GatewayClient {
         self.nodes[(self.current.fetch_add(skip, Ordering::Relaxed) + skip) % self.nodes.len()].clone()
     }
 
+    /// Returns the node with `index`, modulo their number.
+    pub fn node_at(&self, index: usize) -> KvClient<GrpcService> {
+        self.nodes[index % self.nodes.len()].clone()
+    }
+
     /// Executes one action, or several as a transaction. `token` must be unique in the run.
     pub async fn execute(
         &self,

@@ -3,10 +3,12 @@
 //! While a shard is watched, it stores one [`Event`] for each of its versions. A watcher keeps its own
 //! [`FeedPosition`] for each shard and polls for the events after it. The cluster stores nothing per watcher.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 pub use super::generated::{
-    Archive, ArchiveState, Event, EventKind, FeedPosition, FeedState, RenewFeeds, ShardChanges,
+    Archive, ArchiveState, Event, EventKind, FeedPosition, FeedState, RenewFeeds, ShardChanges, SharedPoll,
 };
 
 impl Event {
@@ -29,6 +31,13 @@ impl FeedState {
     }
 }
 
+impl SharedPoll {
+    /// Returns whether `key` is in one of the gaps.
+    pub fn skips(&self, key: &[u8]) -> bool {
+        self.gaps.partition_point(|bound| **bound <= *key) % 2 == 1
+    }
+}
+
 /// The parameters of [`Query::Changes`](super::Query::Changes).
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct ChangesQuery {
@@ -38,6 +47,8 @@ pub struct ChangesQuery {
     pub start: Bytes,
     /// The exclusive upper bound. Empty means unbounded.
     pub end: Bytes,
+    /// The gaps in the range, if the query serves all watchers of a gateway.
+    pub shared: Option<Arc<SharedPoll>>,
     /// Whether to omit the values.
     pub keys_only: bool,
     /// The size at which the result ends. The last event may exceed it.

@@ -165,7 +165,8 @@ pub enum Watched {
         key: ByteString,
         /// The event's version.
         version: u64,
-        /// Its position in the shard's feed, which is later if a transaction reserved the version.
+        /// Its position in the shard's feed, which is later if a transaction reserved the version. It is 0
+        /// for a watcher of the gateway, whose events do not have it.
         position: u64,
         /// The change.
         change: Change,

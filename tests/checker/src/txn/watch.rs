@@ -117,6 +117,7 @@ pub(super) fn check(index: &TxnIndex<'_>, records: &[&WatchRecord], findings: &m
 /// Returns the coverage counters that a record increments.
 fn coverage(item: &Watched) -> &'static [&'static str] {
     match item {
+        Watched::Changed { position: 0, .. } => &["watch_events", "watch_events_of_gateway"],
         Watched::Changed { change: Change::Expired, .. } => &["watch_events", "watch_expired"],
         Watched::Changed { more: Some(true), .. } => &["watch_events", "watch_events_inside_txns"],
         Watched::Changed { .. } => &["watch_events"],
@@ -185,7 +186,8 @@ impl<'a> KnownChanges<'a> {
             match item {
                 Watched::Changed { key, version, position, change, .. } => {
                     add(key, *version, Some(change.clone()), *at_ns);
-                    positions.push(((shard_of(key, shards), *version), *position));
+                    positions
+                        .extend((*position != 0).then(|| ((shard_of(key, shards), *version), *position)));
                 }
                 Watched::Listed { key, version, value } => {
                     add(key, *version, Some(Change::Put(value.clone())), *at_ns)
@@ -366,7 +368,11 @@ impl<'a> Replay<'_, 'a> {
         }
         let shard = shard_of(key, state.view.shards);
         let previous = state.view.keys.get(key);
-        let in_shard = state.highest.insert(shard, position).filter(|highest| *highest >= position);
+        // Another watcher may have revealed a position that this one does not know.
+        let position =
+            Some(position).filter(|it| *it != 0).or(self.known.changes[&(shard, version)].position);
+        let in_shard =
+            position.and_then(|at| state.highest.insert(shard, at).filter(|highest| *highest >= at));
         let of_key = previous.map(|(highest, _)| *highest).filter(|highest| *highest >= version);
         if let Some(highest) = in_shard.or(of_key) {
             return problem(format!("is a duplicate or out of order, as it follows version {highest}"));

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::scripted::{self, leader, messages, separate};
 
+mod shared;
 mod transactions;
 
 const NODES: [u64; 3] = [2, 3, 4];

@@ -11,6 +11,7 @@
 
 mod bank;
 mod client;
+mod gateway_watch;
 mod list_append;
 mod watcher;
 
@@ -54,6 +55,8 @@ pub struct TxnOptions {
     /// The number of watchers. In turn, they watch everything, keep a cache, watch a prefix and watch one
     /// key.
     pub watchers: usize,
+    /// Whether each watcher has a counterpart that uses the gateway. Those cannot follow a cutover.
+    pub watches_gateway: bool,
     /// The range from which the minimum interval between the starts of a client's operations is drawn.
     pub think_time: Range<Duration>,
     /// The share of calls, per mille, that get a very short timeout or are dropped while they are in flight.
@@ -81,6 +84,7 @@ impl TxnOptions {
             list_clients: 3,
             bank_clients: 2,
             watchers: 4,
+            watches_gateway: false,
             think_time: Duration::ZERO..Duration::from_millis(100),
             short_timeout_per_mille: 50,
             watcher_pause: Duration::ZERO..Duration::from_secs(1),
@@ -130,6 +134,11 @@ impl TxnWorkload {
         let mut watchers = JoinSet::new();
         for number in 0..options.watchers {
             watchers.spawn(Watcher::new(&options, context, number, finishing.clone()).run());
+            if options.watches_gateway {
+                watchers.spawn(
+                    Watcher::new(&options, context, number, finishing.clone()).through_gateway().run(),
+                );
+            }
         }
         Self { options, context: context.clone(), lists, writers: Some(writers), finishing, watchers }
     }

@@ -16,8 +16,10 @@ use flotilla_env::Rng;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use super::gateway_watch::GatewayWatch;
 use super::{RETRY_INTERVAL, TxnOptions};
 use crate::context::WorkloadContext;
+use crate::gateway::GatewayClient;
 use crate::scan::scan_all_pages;
 
 /// How long a watcher runs at most before it stops.
@@ -25,6 +27,38 @@ const RUN_TIME: std::ops::Range<Duration> = Duration::from_millis(100)..Duration
 /// How long a watcher may differ from a scan in the end. A write with an unknown outcome may arrive late, and
 /// the event of an expiry comes only when the key is swept.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// What a watcher of the gateway adds to that. Its syncs wait for progress, which may take 10 seconds.
+const GATEWAY_SYNC_TIME: Duration = Duration::from_secs(20);
+
+/// An open watch.
+enum Source {
+    Library(Box<Watch>),
+    Gateway(Box<GatewayWatch>),
+}
+
+impl Source {
+    async fn next(&mut self) -> Result<WatchItem, ClientError> {
+        match self {
+            Self::Library(watch) => watch.next().await,
+            Self::Gateway(watch) => watch.next().await,
+        }
+    }
+
+    async fn sync(&mut self, client: &Client) -> Result<(), ClientError> {
+        match self {
+            Self::Library(watch) => watch.sync().await,
+            Self::Gateway(watch) => watch.sync(client).await,
+        }
+    }
+
+    /// Returns the cursor after the items so far, unless a list is incomplete or there is none.
+    fn cursor(&self) -> Option<WatchCursor> {
+        match self {
+            Self::Library(watch) => watch.cursor().filter(|_| !watch.is_listing()),
+            Self::Gateway(watch) => watch.cursor().filter(|_| !watch.is_listing()),
+        }
+    }
+}
 
 pub(super) struct Watcher {
     options: Arc<TxnOptions>,
@@ -43,6 +77,10 @@ pub(super) struct Watcher {
     shards: u32,
     /// The serialized cursor to resume from. Without one, the watcher starts over.
     saved_cursor: Option<Vec<u8>>,
+    /// The gateways, if the watcher uses them.
+    gateway: Option<GatewayClient>,
+    /// The number of errors so far. It selects the gateway, so watchers often share one.
+    errors: usize,
 }
 
 impl Watcher {
@@ -78,7 +116,16 @@ impl Watcher {
             view: WatchView::default(),
             shards: 0,
             saved_cursor: None,
+            gateway: None,
+            errors: 0,
         }
+    }
+
+    /// Makes the watcher use the gRPC gateway instead of the client library.
+    pub fn through_gateway(self) -> Self {
+        let rng = self.rng.fork("gateway", 0);
+        let gateway = Some(self.context.gateway(self.client_number, false, rng.fork("calls", 0)));
+        Self { gateway, rng, ..self }
     }
 
     /// Runs until the workload finishes and the watcher has recorded the final state.
@@ -93,6 +140,7 @@ impl Watcher {
                     self.finishing.run_until_cancelled(pause).await;
                 }
                 Err(error) => {
+                    self.errors += 1;
                     if error.kind() == ErrorKind::Compacted {
                         self.record(Watched::Compacted);
                         self.saved_cursor = None;
@@ -111,20 +159,23 @@ impl Watcher {
             result = Box::pin(self.settle(client, &mut watch)).await.map(|()| true);
         }
         self.record_cursor(&watch);
-        self.saved_cursor = watch.cursor().filter(|_| !watch.is_listing()).map(|cursor| cursor.to_bytes());
+        self.saved_cursor = watch.cursor().map(|cursor| cursor.to_bytes());
         result
     }
 
-    async fn open(&mut self, client: &Client) -> Result<Watch, ClientError> {
+    async fn open(&mut self, client: &Client) -> Result<Source, ClientError> {
         let from =
             self.saved_cursor.as_ref().map(|bytes| WatchCursor::from_bytes(bytes).expect("a valid cursor"));
         let progress_interval = Duration::from_millis(self.rng.one_of(&[300, 1000, 5000]));
         let options = WatchOptions { from, progress_interval, ..WatchOptions::default() };
         let range = self.range.clone();
         let called_ns = self.context.stopwatch().now_ns();
-        let watch = match self.lists {
-            true => client.list_and_watch(range, options).await?,
-            false => client.watch(range, options).await?,
+        let watch = match self.gateway.as_ref().map(|gateway| gateway.node_at(self.errors)) {
+            Some(node) => {
+                Source::Gateway(Box::new(GatewayWatch::open(node, range, options.from, self.lists).await?))
+            }
+            None if self.lists => Source::Library(Box::new(client.list_and_watch(range, options).await?)),
+            None => Source::Library(Box::new(client.watch(range, options).await?)),
         };
         if self.saved_cursor.is_some() {
             self.record(Watched::Resumed);
@@ -148,14 +199,14 @@ impl Watcher {
     }
 
     /// Records items until it is time to stop, which may be between two events of one response.
-    async fn follow(&mut self, client: &Client, watch: &mut Watch) -> Result<(), ClientError> {
+    async fn follow(&mut self, client: &Client, watch: &mut Source) -> Result<(), ClientError> {
         let stop_at = Instant::now() + self.rng.duration(RUN_TIME);
         let mut syncs = self.rng.permille(500);
         loop {
             if std::mem::take(&mut syncs) {
                 self.sync(client, watch).await?;
             }
-            let can_stop = !watch.is_listing();
+            let can_stop = watch.cursor().is_some();
             if can_stop && self.rng.permille(10) {
                 return Ok(());
             }
@@ -171,9 +222,9 @@ impl Watcher {
     }
 
     /// Records items up to a sync.
-    async fn sync(&mut self, client: &Client, watch: &mut Watch) -> Result<(), ClientError> {
+    async fn sync(&mut self, client: &Client, watch: &mut Source) -> Result<(), ClientError> {
         let called_ns = self.context.stopwatch().now_ns();
-        Box::pin(watch.sync()).await?;
+        Box::pin(watch.sync(client)).await?;
         loop {
             match watch.next().await? {
                 WatchItem::Synced => break,
@@ -186,8 +237,9 @@ impl Watcher {
     }
 
     /// Catches up until the watcher agrees with a scan or the time is up, and records that scan.
-    async fn settle(&mut self, client: &Client, watch: &mut Watch) -> Result<(), ClientError> {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
+    async fn settle(&mut self, client: &Client, watch: &mut Source) -> Result<(), ClientError> {
+        let sync_time = if self.gateway.is_some() { GATEWAY_SYNC_TIME } else { Duration::ZERO };
+        let deadline = Instant::now() + SETTLE_TIMEOUT + sync_time;
         loop {
             let rows = scan_all_pages(client, &self.prefix, 1000).await?.into_iter();
             let versions: BTreeMap<_, _> =
@@ -201,7 +253,7 @@ impl Watcher {
         }
     }
 
-    fn record_item(&mut self, client: &Client, watch: &Watch, item: WatchItem) {
+    fn record_item(&mut self, client: &Client, watch: &Source, item: WatchItem) {
         match item {
             WatchItem::Event(event)
                 if self.range == ScanRange::All && !event.key.starts_with(self.prefix.as_bytes()) => {}
@@ -237,8 +289,8 @@ impl Watcher {
         }
     }
 
-    fn record_cursor(&mut self, watch: &Watch) {
-        if let Some(cursor) = watch.cursor().filter(|_| !watch.is_listing()) {
+    fn record_cursor(&mut self, watch: &Source) {
+        if let Some(cursor) = watch.cursor() {
             let positions = cursor.positions().into_iter().map(|(shard, version)| (shard.get(), version));
             self.record(Watched::Cursor { positions: positions.collect() });
         }

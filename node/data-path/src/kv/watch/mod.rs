@@ -134,13 +134,14 @@ impl Watches {
     async fn poll(
         &self,
         handler: &CommandHandler,
-        request: ChangesRequest,
+        mut request: ChangesRequest,
         responses: &mut Responses,
     ) -> Result<Vec<ShardChanges>, Reply> {
         let gid = GroupId(request.gid);
         let account = handler.caller.account_for(request.account);
         let wait = Duration::from_millis(request.wait_ms.into());
         let follows = request.follow && request.positions.iter().all(|position| position.after.is_some());
+        request.shared.take_if(|_| !handler.caller.is_node());
         let query = parse(request, handler.context.topology.shard_count())
             .map_err(|message| invalid(gid, &message))?;
         let start = query.start.clone();
@@ -158,7 +159,8 @@ impl Watches {
                 Some(permit.map_err(|_| too_many_polls(gid, "connection"))?)
             }
         };
-        let bytes = (POSITION_BYTES * query.positions.len()).max(REQUEST_BYTES_MIN);
+        let gap_bytes: usize = query.shared.iter().flat_map(|shared| &shared.gaps).map(Bytes::len).sum();
+        let bytes = (POSITION_BYTES * query.positions.len() + gap_bytes).max(REQUEST_BYTES_MIN);
         let pool = handler.context.env.memory.pool(Share::Polls);
         let _admitted = pool.try_acquire(account, bytes).map_err(|exhausted| Reply {
             gid: gid.get(),
@@ -202,7 +204,7 @@ impl Watches {
 /// the number of shards, or 0 on a node that has not joined a cluster and hosts no group.
 fn parse(request: ChangesRequest, shards: u32) -> Result<ChangesQuery, String> {
     const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
-    let ChangesRequest { mut positions, start, end, keys_only, .. } = request;
+    let ChangesRequest { mut positions, start, end, keys_only, shared, .. } = request;
     if start.len().max(end.len()) > BOUND_BYTES_MAX {
         return Err(format!("a bound of the watched range exceeds {BOUND_BYTES_MAX} bytes: shorten it"));
     }
@@ -213,10 +215,15 @@ fn parse(request: ChangesRequest, shards: u32) -> Result<ChangesQuery, String> {
     if let Some(pair) = positions.windows(2).find(|pair| pair[0].shard == pair[1].shard) {
         return Err(format!("the poll has two positions in shard {}: give only one", pair[0].shard));
     }
+    if shared.as_ref().is_some_and(|shared| !shared.gaps.len().is_multiple_of(2) || !shared.gaps.is_sorted())
+    {
+        return Err("the gaps of the poll must be pairs of bounds, in ascending order".to_owned());
+    }
     // Copied, because the bounds share their memory with the whole request, which may be large.
     let start = Bytes::copy_from_slice(&start);
     let end = Bytes::copy_from_slice(&end);
-    Ok(ChangesQuery { positions, start, end, keys_only, bytes_max: SCAN_BYTES_MAX })
+    let shared = shared.map(Arc::new);
+    Ok(ChangesQuery { positions, start, end, shared, keys_only, bytes_max: SCAN_BYTES_MAX })
 }
 
 fn too_many_polls(gid: GroupId, holder: &str) -> Reply {

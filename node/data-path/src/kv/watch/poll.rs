@@ -133,8 +133,8 @@ impl Poll<'_> {
 
     /// Returns what `pass` holds for this poll, with an element for each position.
     async fn take_from(&mut self, pass: &Pass) -> Result<Vec<ShardChanges>, Reply> {
-        let matching = pass.matching(&self.query.start, &self.query.end);
-        let bytes = matching.iter().map(|(_, event)| event.size()).sum();
+        let matching = || pass.matching(&self.query.start, &self.query.end, self.query.shared.as_deref());
+        let bytes = matching().map(|(_, event)| event.size()).sum();
         let fits = bytes <= self.query.bytes_max && self.handler.quota.has_memory(bytes);
         let reached = if fits { &pass.through } else { &pass.before };
         let through = |position: &FeedPosition| position.after.max(reached.get(&position.shard).copied());
@@ -152,7 +152,7 @@ impl Poll<'_> {
             ShardChanges { shard, through, latest, ..ShardChanges::default() }
         };
         let mut shards: Vec<_> = positions.iter().map(progress).collect();
-        for (shard, event) in matching {
+        for (shard, event) in matching() {
             let Ok(index) = positions.binary_search_by_key(shard, |position| position.shard) else {
                 continue;
             };

@@ -8,7 +8,8 @@
 //! One task per group runs while polls wait. After an apply it makes a *pass*: it reads the new events, sorts
 //! them by key, and searches them for each waiting range. It then pauses in proportion to the number of polls
 //! that it has checked and woken. With few watchers there is no pause. With many, events arrive later and in
-//! larger batches, and writers keep their CPU time.
+//! larger batches, and writers keep their CPU time. A poll that a gateway shares among its watchers adds no
+//! pause for being woken, because each node has only one or two.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::Spawner;
-use flotilla_proto::kv_v1::feed::{ChangesQuery, Event, FeedPosition};
+use flotilla_proto::kv_v1::feed::{ChangesQuery, Event, FeedPosition, SharedPoll};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{Query, QueryResult};
@@ -69,6 +70,7 @@ enum Wake {
 struct Waiter {
     start: Bytes,
     end: Bytes,
+    shared: Option<Arc<SharedPoll>>,
     wake: oneshot::Sender<Arc<Pass>>,
 }
 
@@ -84,10 +86,16 @@ pub(super) struct Pass {
 }
 
 impl Pass {
-    /// Returns the events whose keys are in `start..end`. An empty `end` means unbounded.
-    pub fn matching(&self, start: &Bytes, end: &Bytes) -> &[(u32, Event)] {
+    /// Returns the events whose keys are in `start..end` and in no gap. An empty `end` means unbounded.
+    pub fn matching<'a>(
+        &'a self,
+        start: &Bytes,
+        end: &Bytes,
+        shared: Option<&'a SharedPoll>,
+    ) -> impl Iterator<Item = &'a (u32, Event)> + use<'a> {
         let from_start = &self.events[self.events.partition_point(|(_, event)| event.key < *start)..];
-        &from_start[..from_start.partition_point(|(_, event)| end.is_empty() || event.key < *end)]
+        let count = from_start.partition_point(|(_, event)| end.is_empty() || event.key < *end);
+        from_start[..count].iter().filter(move |(_, event)| !shared.is_some_and(|it| it.skips(&event.key)))
     }
 }
 
@@ -124,16 +132,19 @@ impl State {
         Arc::new(Pass { before: self.positions.clone(), through: self.positions.clone(), events: Vec::new() })
     }
 
-    /// Wakes the waiters that `pass` matches, or all of them. Returns their number.
+    /// Wakes the waiters that `pass` matches, or all of them. Returns how many were not shared.
     fn wake(&mut self, pass: &Arc<Pass>, which: Wake) -> usize {
-        let is_woken =
-            |waiter: &Waiter| which == Wake::All || !pass.matching(&waiter.start, &waiter.end).is_empty();
+        let is_woken = |Waiter { start, end, shared, .. }: &Waiter| {
+            which == Wake::All || pass.matching(start, end, shared.as_deref()).next().is_some()
+        };
         let woken: Vec<u64> = self.waiters.iter().filter(|(_, it)| is_woken(it)).map(|(id, _)| *id).collect();
+        let mut unshared = 0;
         for waiter in woken.iter().filter_map(|id| self.waiters.remove(id)) {
+            unshared += usize::from(waiter.shared.is_none());
             // The poll may have been cancelled.
             let _ = waiter.wake.send(pass.clone());
         }
-        woken.len()
+        unshared
     }
 }
 
@@ -178,7 +189,8 @@ impl Tail {
         let (wake, woken) = oneshot::channel();
         let id = state.next_id;
         state.next_id += 1;
-        state.waiters.insert(id, Waiter { start: query.start.clone(), end: query.end.clone(), wake });
+        let shared = query.shared.clone();
+        state.waiters.insert(id, Waiter { start: query.start.clone(), end: query.end.clone(), shared, wake });
         if !std::mem::replace(&mut state.has_task, true) {
             spawner.spawn(self.clone().run(group.clone()));
         }
@@ -295,7 +307,7 @@ mod tests {
         let (wake, woken) = oneshot::channel();
         state.next_id += 1;
         let id = state.next_id;
-        state.waiters.insert(id, Waiter { start: start.into(), end: end.into(), wake });
+        state.waiters.insert(id, Waiter { start: start.into(), end: end.into(), shared: None, wake });
         Subscription { tail, id, woken }
     }
 
@@ -318,10 +330,21 @@ mod tests {
         }
         let pass = matched.wait(Instant::now()).await;
         assert_eq!((pass.before[&0], pass.through[&0]), (2, 4));
-        let versions: Vec<_> =
-            pass.matching(&"b".into(), &"c".into()).iter().map(|it| it.1.version).collect();
+        let versions: Vec<_> = pass.matching(&"b".into(), &"c".into(), None).map(|it| it.1.version).collect();
         assert_eq!(versions, [4]);
         assert_eq!(quiet.wait(Instant::now()).await.through[&0], 6);
+        assert_eq!(tail.waiters(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shared_polls_ignore_their_gaps_and_cause_no_pause() {
+        let tail = Tail::default();
+        let waiting: Vec<_> = (0..100).map(|_| subscribe(&tail, "a", "z")).collect();
+        let shared = Arc::new(SharedPoll { gaps: vec!["b".into(), "y".into()] });
+        tail.state.lock().waiters.values_mut().for_each(|waiter| waiter.shared = Some(shared.clone()));
+        tail.publish(new_events(0, &["b", "x"]));
+        assert_eq!(tail.waiters(), waiting.len());
+        assert!(tail.publish(new_events(2, &["y"])) < PAUSE_MIN);
         assert_eq!(tail.waiters(), 0);
     }
 
