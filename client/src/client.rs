@@ -175,6 +175,12 @@ impl Client {
         self.context().topology.update(Some((*view.config).clone()), Some((*view.registry).clone()));
     }
 
+    /// Lets a [`Client::embedded`] pass the commands for its own node directly to `node`.
+    #[doc(hidden)]
+    pub fn set_local_node(&self, node: Arc<dyn crate::LocalNode>) {
+        self.context().local_node.get_or_init(|| node);
+    }
+
     /// Returns a clone of this client that uses `timeout` for each call. `self` keeps its own timeout.
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout: Timeout::Total(timeout), ..self.clone() }
@@ -643,6 +649,20 @@ impl Client {
         self.binding != Binding::Endpoints && self.context().succession.next.get().is_some()
     }
 
+    /// Runs `start` with a [pinned](Self::pinned) client, and again in the successor if a cutover fails it.
+    pub(crate) async fn start_pinned<T>(
+        &self,
+        start: impl Fn(&Self) -> BoxFuture<'_, Result<T, ClientError>> + Send + Sync,
+    ) -> Result<T, ClientError> {
+        loop {
+            let pinned = self.pinned();
+            match start(&pinned).await {
+                Err(_) if pinned.has_successor() => {}
+                result => return result,
+            }
+        }
+    }
+
     pub(crate) fn without_idempotency_key(&self) -> Self {
         Self { idempotency_key: None, ..self.clone() }
     }
@@ -719,9 +739,8 @@ impl Client {
 
     /// Checks `op` against the size limits and returns its shard.
     pub(crate) fn validate_and_route(&self, op: &Op) -> Result<ShardId, ClientError> {
-        let view = self.context().topology.view();
         validate::validate_op(op)?;
-        let shard = validate::primary_key(op).and_then(|key| view.shard(key));
+        let shard = validate::primary_key(op).and_then(|key| self.context().topology.shard(key));
         shard.ok_or_else(|| ClientError::Invalid("the cluster has no shards".to_owned()))
     }
 

@@ -1,20 +1,24 @@
 //! The state shared by calls and background tasks.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::QueryResponse;
+use flotilla_proto::kv_v1::{CommandRequest, Reply};
 use flotilla_types::ClusterId;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::connections::Connections;
 use crate::discovery::{Discovery, discover};
 use crate::endpoint_error::EndpointError;
 use crate::error::ClientError;
 use crate::failover::LeaderProbes;
+use crate::local::{self, LocalNode};
 use crate::relay::{Paths, Relay};
+use crate::retry::AttemptTarget;
 use crate::stream::NodeStream;
 use crate::successor::Succession;
 use crate::topology::TopologyCache;
@@ -29,6 +33,8 @@ pub(crate) struct ClientContext {
     pub leader_probes: Arc<LeaderProbes>,
     /// Whether this is a node's client; see [`Client::embedded`](crate::Client::embedded).
     pub is_embedded: bool,
+    /// That node, once it serves commands.
+    pub local_node: Arc<OnceLock<Arc<dyn LocalNode>>>,
     /// The number of cutovers that the client has followed to reach this cluster.
     pub cutovers: usize,
     pub succession: Arc<Succession>,
@@ -47,6 +53,7 @@ impl ClientContext {
             topology,
             leader_probes: Arc::default(),
             is_embedded: false,
+            local_node: Arc::default(),
             cutovers: 0,
             succession: Arc::default(),
             streams: Arc::default(),
@@ -89,8 +96,21 @@ impl ClientContext {
         Self { env: self.env.child(), streams: Arc::default(), ..self.clone() }
     }
 
+    /// Sends one command to the target's node and waits for its reply. `command` is called with the time at
+    /// which it is sent.
+    pub async fn send_command(
+        &self,
+        target: &AttemptTarget,
+        command: impl FnOnce(Instant) -> CommandRequest,
+    ) -> Result<Reply, EndpointError> {
+        match self.local_node.get().filter(|node| *node.address() == *target.address) {
+            Some(node) => local::call(&**node, self, target, command).await,
+            None => self.stream(&target.address)?.call(self, target, command).await,
+        }
+    }
+
     /// Returns the command stream to `address`, creating it on first use.
-    pub fn stream(&self, address: &Arc<str>) -> Result<Arc<NodeStream>, EndpointError> {
+    fn stream(&self, address: &Arc<str>) -> Result<Arc<NodeStream>, EndpointError> {
         let mut streams = self.streams.lock();
         if let Some(stream) = streams.get(address) {
             return Ok(stream.clone());

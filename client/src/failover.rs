@@ -16,7 +16,7 @@ use std::time::Duration;
 use flotilla_proto::kv_v1::ListLeadersRequest;
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Response, Status};
 
 use crate::context::ClientContext;
@@ -26,7 +26,7 @@ use crate::retry_loop::{large_rpc, rpc};
 
 /// The time without a reply after which the other replicas are probed. It is longer than almost every write
 /// and shorter than the election timeout.
-const SILENCE_THRESHOLD: Duration = Duration::from_millis(300);
+pub(crate) const SILENCE_THRESHOLD: Duration = Duration::from_millis(300);
 /// The timeout of one round of probes. It is short, so that another unresponsive node does not delay the next
 /// round.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -135,22 +135,26 @@ pub(crate) async fn long_poll_to_leader<T>(
     wait: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, EndpointError> {
-    let started = Instant::now() + wait;
-    let leader_probe = async {
-        let mut delay = wait + SILENCE_THRESHOLD;
-        loop {
-            sleep(delay).await;
-            if is_superseded(context, target, started).await {
-                return superseded_error(&target.address);
-            }
-            delay = started.elapsed() / 4;
-        }
-    };
+    let silent_since = Instant::now() + wait;
     tokio::select! {
         biased;
         response = large_rpc(context, target, call) => response,
-        failure = leader_probe => Err(failure),
+        failure = wait_until_superseded(context, target, silent_since) => Err(failure),
     }
+}
+
+/// Waits until a probe finds that another replica has replaced the target as the leader, and returns the
+/// error for the request that the target has not answered.
+pub(crate) async fn wait_until_superseded(
+    context: &ClientContext,
+    target: &AttemptTarget,
+    silent_since: Instant,
+) -> EndpointError {
+    sleep_until(silent_since + SILENCE_THRESHOLD).await;
+    while !Box::pin(is_superseded(context, target, silent_since)).await {
+        sleep(silent_since.elapsed() / 4).await;
+    }
+    superseded_error(&target.address)
 }
 
 /// Returns the error for a request to an unresponsive node whose group has a new leader.

@@ -100,7 +100,7 @@ impl CommandCall<'_> {
             })
             .await;
         }
-        context.stream(&target.address)?.call(context, target, request).await
+        context.send_command(target, request).await
     }
 
     /// Returns whether the reply to a transaction has an outcome for each operation of its branch, and

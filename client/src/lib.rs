@@ -122,7 +122,7 @@
 //! * `retry_loop` and `retry` run the retry loop, and `attempt` classifies replies for it. `leader_call`
 //!   adapts any administrative request to that loop, and `rpc` sends it once.
 //! * `stream` and `inflight` multiplex operations over one gRPC stream per node; `connections` creates the
-//!   gRPC clients.
+//!   gRPC clients. `local` calls the node in whose process the client runs.
 //! * `topology` caches the config, the registry and each group's leader, and `topology_updates` keeps the
 //!   first two current. `failover` finds the leader that replaces an unresponsive one.
 //! * `discovery` checks the endpoints when the client connects. `relay` calls a node through an endpoint if
@@ -153,6 +153,7 @@ mod inflight;
 mod kv_request;
 mod lanes;
 mod leader_call;
+mod local;
 mod lock;
 mod lock_waiter;
 mod options;
@@ -191,6 +192,8 @@ pub use flotilla_proto::ctrl_v1::{
 };
 pub use flotilla_proto::kv_v1::{Code, IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_WINDOW, Op, Reply, ValueType};
 pub use flotilla_types::{Bytes, ClusterId, GroupId, ShardConfig, ShardId};
+#[doc(hidden)]
+pub use local::LocalNode;
 pub use lock::{Lock, LockLost, LockOptions};
 #[doc(hidden)]
 pub use lock_waiter::{LockTurn, LockWaiter};
@@ -202,6 +205,8 @@ pub use relay::Paths;
 pub use relay::Relay;
 #[doc(hidden)]
 pub use relay::RelayedRefusal;
+#[doc(hidden)]
+pub use scan::{Counted, ShardPage, ShardPosition};
 pub use scan::{Scan, ScanOptions, ScanRange, ScannedKey};
 pub use status::{ClusterStatus, Digest, NodeStatus, ReplicaDigest};
 pub use topology::TopologyView;
@@ -210,6 +215,8 @@ pub use txn::{OpResult, Ops, Txn, TxnResult};
 pub use values::{
     CasResult, Expected, IncrementResult, KeepAliveResult, ReadResult, VersionedValue, WriteResult,
 };
+#[doc(hidden)]
+pub use watch::shared as shared_watch;
 pub use watch::{Watch, WatchCursor, WatchEvent, WatchEventKind, WatchItem, WatchOptions};
 
 /// The backoff between attempts. It starts low, because most retries follow a leader change that is already

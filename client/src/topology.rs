@@ -115,11 +115,29 @@ impl TopologyCache {
         });
     }
 
+    /// See [`TopologyView::shard`].
+    pub fn shard(&self, key: &[u8]) -> Option<ShardId> {
+        self.views.borrow().shard(key)
+    }
+
     /// Returns the group to send requests for `shard` to, or `None` if the shard is unassigned.
     pub fn owner(&self, shard: ShardId) -> Option<u64> {
         let owner = self.views.borrow().config.owner(shard).get();
         let owner_override = self.cache.lock().owner_overrides.get(&shard.get()).copied();
         owner_override.or((owner != 0).then_some(owner))
+    }
+
+    /// Partitions `shards` by their [`Self::owner`], and keeps their order.
+    pub fn split_by_owner(&self, shards: &[ShardId]) -> BTreeMap<Option<u64>, Vec<ShardId>> {
+        let config = self.views.borrow().config.clone();
+        let overrides = self.cache.lock().owner_overrides.clone();
+        let owner =
+            |shard: ShardId| overrides.get(&shard.get()).copied().unwrap_or(config.owner(shard).get());
+        let mut parts: BTreeMap<_, Vec<ShardId>> = BTreeMap::new();
+        for run in shards.chunk_by(|left, right| owner(*left) == owner(*right)) {
+            parts.entry(Some(owner(run[0])).filter(|gid| *gid != 0)).or_default().extend_from_slice(run);
+        }
+        parts
     }
 
     /// Records that group `gid` serves `shard`, according to a reply or a redirect.

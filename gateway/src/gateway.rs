@@ -5,15 +5,15 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use flotilla_client::{Admin, Client, ClientError, ClientOptions, TopologyView};
-use flotilla_env::net::ConnectionClass;
+use flotilla_client::{Admin, Client, ClientError, ClientOptions, LocalNode, TopologyView};
+use flotilla_env::net::{ConnectionClass, Routes};
 use flotilla_env::{Environment, Spawner};
 use flotilla_proto::ctrl_v1::Fence;
 use flotilla_reserver::{ClientLeaders, Reserver};
 use flotilla_resources::memory::Share;
 use flotilla_server::auth::Caller;
 use flotilla_server::metrics::RequestMetrics;
-use flotilla_server::quota::NodeQuota;
+use flotilla_server::quota::{ClientQuota, NodeQuota};
 use flotilla_types::limits::{TxnLimits, VALUE_BYTES_MAX};
 use flotilla_types::shares::Account;
 use flotilla_types::{ClusterId, GroupId, NodeId};
@@ -23,12 +23,13 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
-use tonic::service::Routes;
 
 use crate::call::{Call, TIMEOUT_DEFAULT};
 use crate::error::{Error, Reason};
+use crate::large_keys::LargeKeys;
 use crate::network::GatewayNetwork;
 use crate::scan::SCANNED_VALUE_BYTES_MAX;
+use crate::watch::Feeds;
 
 /// The size above which a request or a value goes through the large client.
 pub(crate) const SMALL_BYTES_MAX: usize = 128 * 1024;
@@ -78,6 +79,8 @@ struct Inner {
     /// Cancelled at the same time.
     draining: CancellationToken,
     metrics: GatewayMetrics,
+    large_keys: LargeKeys,
+    feeds: Feeds,
 }
 
 /// The requests of a gateway's gRPC and HTTP users. Cheap to clone.
@@ -149,6 +152,8 @@ impl Gateway {
             calls: TaskTracker::new(),
             draining: CancellationToken::new(),
             metrics: GatewayMetrics::default(),
+            large_keys: LargeKeys::default(),
+            feeds: Feeds::default(),
         }))
     }
 
@@ -160,7 +165,17 @@ impl Gateway {
     /// Sets the node's own services, which the gateway calls in process and as the node. They must not hold
     /// the gateway, or neither would ever be dropped.
     pub fn set_local_routes(&self, routes: Routes) {
-        self.0.local.get_or_init(|| routes.prepare());
+        self.0.local.get_or_init(|| routes);
+    }
+
+    /// Lets the gateway pass commands directly to its node. `handler` gets the quota of one client, and the
+    /// size of the largest value that this client accepts. The result must not hold the gateway.
+    pub fn set_local_node(&self, handler: impl Fn(ClientQuota, usize) -> Arc<dyn LocalNode>) {
+        for (client, value_bytes_max) in [(&self.0.small, SMALL_BYTES_MAX), (&self.0.large, VALUE_BYTES_MAX)]
+        {
+            let quota = Arc::new(NodeQuota::new(&self.0.env.memory, Share::GatewayReads)).connect();
+            client.set_local_node(handler(quota.direct(), value_bytes_max));
+        }
     }
 
     /// Refuses new calls and gives those in flight two seconds to finish. Any that remain then fail, and
@@ -272,6 +287,15 @@ impl Gateway {
     /// Returns the client whose routes the transactions with gets use.
     pub(crate) fn large_client(&self) -> &Client {
         &self.0.large
+    }
+
+    /// Returns the feeds that the node's watchers share.
+    pub(crate) fn feeds(&self) -> &Feeds {
+        &self.0.feeds
+    }
+
+    pub(crate) fn large_keys(&self) -> &LargeKeys {
+        &self.0.large_keys
     }
 
     /// Returns a new holder of reservations for the user of `call`.

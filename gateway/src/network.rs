@@ -1,13 +1,14 @@
 //! The network of the gateway's clients.
 //!
 //! A client knows nodes by their client addresses. This network passes its calls for the own node to that
-//! node's services in process, and sends those for another node to that node's peer address.
+//! node's services in process, and sends those for another node to that node's peer address. Commands for the
+//! own node bypass it ([`flotilla_client::LocalNode`]).
 
 use std::sync::{Arc, OnceLock};
 
 use flotilla_client::TopologyView;
 use flotilla_env::connections::misdirected;
-use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Network, NetworkError};
+use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Network, NetworkError, Routes};
 use flotilla_proto::identity::VALUE_BYTES_MAX_METADATA;
 use flotilla_server::auth::Caller;
 use flotilla_server::quota::ClientQuota;
@@ -17,7 +18,6 @@ use http::{HeaderMap, Request, Response};
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::service::Routes;
 use tower::ServiceExt;
 
 use crate::recipients::Recipients;
@@ -75,7 +75,7 @@ impl GatewayNetwork {
         let Some(routes) = self.local.get() else { return Ok(not_sent("this node is starting".to_owned())) };
         request.extensions_mut().insert(Caller::unrestricted());
         request.extensions_mut().insert(self.quota.clone());
-        let Ok(response) = routes.clone().oneshot(request).await;
+        let Ok(response) = routes.serve(request).await;
         Ok(response)
     }
 }

@@ -60,7 +60,8 @@ impl Gateway {
             let key = request.key.clone();
             if request.stale { client.read_stale(key).await } else { client.read(key).await }
         };
-        let read = self.read(call, Memory::Required, send, |read: &ReadResult| read.value.as_ref()).await?;
+        let value: fn(&ReadResult) -> Option<&Bytes> = |read| read.value.as_ref();
+        let read = self.read(call, &request.key, Memory::Required, send, value).await?;
         let ttl_ms = read.ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         Ok(read.value.map_or_else(v1::GetResponse::default, |value| v1::GetResponse {
             found: true,
@@ -70,10 +71,11 @@ impl Gateway {
         }))
     }
 
-    /// Calls `send` with the client that suits the size of the `value` in its result.
+    /// Calls `send` with the client that suits the size of the `value` of `key` in its result.
     pub(crate) async fn read<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         call: &Call,
+        key: &[u8],
         memory: Memory,
         send: impl Fn(Client) -> F,
         value: fn(&T) -> Option<&Bytes>,
@@ -81,7 +83,9 @@ impl Gateway {
         let deadline = call.deadline();
         let _in_flight = self.begin_on_keys(deadline).await?;
         let _permit = call.permit(Work::GatewayRead, deadline).await?;
-        let mut size = if call.quota.reads_large_values() { Size::Large } else { Size::Small };
+        let hint = self.large_keys().hint(key);
+        let mut size =
+            if hint.is_large() || call.quota.reads_large_values() { Size::Large } else { Size::Small };
         let mut value_bytes = 0;
         loop {
             let _large_permit = match size {
@@ -99,6 +103,7 @@ impl Gateway {
                 read => read?,
             };
             value_bytes = value(&read).map_or(0, Bytes::len);
+            hint.record(value_bytes > SMALL_BYTES_MAX);
             call.quota.record_read(value_bytes, ReadPath::Queued);
             // Other reads may have taken the memory meanwhile. The value is dropped then, and read again.
             if memory == Memory::Preferred || call.quota.has_memory(value_bytes) {

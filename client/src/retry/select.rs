@@ -82,12 +82,18 @@ impl RetryState<'_> {
     }
 
     /// Returns a replica of `gid` that has not been tried in this round. Prefers the hinted replica, then the
-    /// cached leader.
+    /// cached leader. A stale read first tries the replica in its own process.
     pub(super) fn pick_replica(&mut self, gid: u64) -> Option<Arc<str>> {
         let is_untried =
             |address: &Arc<str>| !self.attempts.iter().any(|it| it.gid == gid && it.address == *address);
         if let Some(address) = self.preferred.take().filter(is_untried) {
             return Some(address);
+        }
+        if self.options.any_replica
+            && self.tried_gids.is_empty()
+            && let Some(node) = self.context.local_node.get().filter(|node| node.has_current_replica(gid))
+        {
+            return Some(node.address().into());
         }
         let topology = &self.context.topology;
         if let Some(leader) = topology.leader(gid).filter(is_untried)

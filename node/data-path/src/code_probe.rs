@@ -46,6 +46,8 @@ flotilla_env::names! {
     SESSION_EXPIRED_REFUSED = "session_expired_refused";
     /// A client's write or a command of a transaction was proposed.
     COMMAND_PROPOSED = "command_proposed";
+    /// A gateway passed a command directly to its own node.
+    LOCAL_COMMAND = "local_command";
     /// A linearizable read asked for a ReadIndex round.
     READ_INDEX_REQUESTED = "read_index_requested";
     /// A busy coordinator refused a transaction that had too little time for a slow participant.

@@ -248,6 +248,16 @@ impl<M: StateMachine> Group<M> {
         self.query(query).map(|(_, result, bytes)| (result, bytes))
     }
 
+    /// Like [`Group::read_local_metered`], but never waits for the disk. Returns `None` if the query is not a
+    /// point read, needs the disk or fails. A real failure happens again in any other read, which reports it.
+    pub fn read_from_memory(&self, query: M::Query) -> Option<(M::QueryResult, usize)> {
+        self.inner.replica.read_from_memory(|machine, rows| {
+            let reader = MeteredReader::new(rows, Execution::PointRead);
+            let result = machine.is_point_read(&query).then(|| machine.query(&reader, query))?.ok()?;
+            Some((result, reader.bytes()))
+        })
+    }
+
     /// Returns the applied index, the result and the bytes read. Only point reads and short scans run on an
     /// async worker thread. The query is classified and run against the same state.
     fn query(&self, query: M::Query) -> Result<(u64, M::QueryResult, usize), ReadError> {

@@ -70,6 +70,11 @@ pub trait EngineHints: Engine {
         self.snapshot()
     }
 
+    /// Like [`Self::latest_reader`], but a read that would wait for the disk fails.
+    fn memory_reader(&self) -> Box<dyn Reader + '_> {
+        self.latest_reader()
+    }
+
     /// Returns a read snapshot for a short scan on an async worker thread, if one can be taken at once. Its
     /// reads fail instead of taking long, and the caller then uses [`Engine::snapshot`].
     fn inline_snapshot(&self) -> Option<Box<dyn Reader + '_>> {

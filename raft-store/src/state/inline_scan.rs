@@ -87,6 +87,20 @@ mod tests {
     }
 
     #[test]
+    fn memory_reader_fails_instead_of_missing_a_key_on_the_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let shared = SharedResources::new(8 << 20, 64 << 20);
+        let data = RocksDataEngine::open_for_test(dir.path(), &shared);
+        let get = |key: &[u8]| data.memory_reader().get(key).ok();
+        data.put("a", "1").unwrap();
+        assert_eq!([get(b"a"), get(b"b")], [Some(Some("1".into())), Some(None)]);
+        data.flush().unwrap();
+        assert_eq!(get(b"a"), None, "the row is only on the disk");
+        assert_eq!(data.latest_reader().get(b"a").unwrap(), Some("1".into()));
+        assert_eq!(get(b"a"), Some(Some("1".into())));
+    }
+
+    #[test]
     fn inline_scan_returns_all_rows_of_its_snapshot_or_fails() {
         let dir = tempfile::tempdir().unwrap();
         let shared = SharedResources::new(8 << 20, 64 << 20);

@@ -247,13 +247,19 @@ impl CachedDb {
         if self.ingest_queue.may_contain(key) {
             blocking(|| self.ingest_queue.ingest())?;
         }
-        let cached = self.counters.count_read(|| MEMORY_ONLY.with(|options| self.db.get_opt(key, options)));
-        let value = match cached {
-            // RocksDB reports a block that is not cached with an error or with an empty value.
-            Ok(value) if value.as_ref().is_none_or(|value| !value.is_empty()) => Ok(value),
-            _ => blocking(|| self.counters.count_disk_read(|| self.db.get(key))),
-        };
+        if let Some(value) = self.get_from_db_memory(key) {
+            return Ok(value);
+        }
+        let value = blocking(|| self.counters.count_disk_read(|| self.db.get(key)));
         Ok(value.map_err(rocks_error_context("read a key"))?.map(Bytes::from))
+    }
+
+    /// Reads a key from RocksDB's memtables and block cache. Returns `None` if only the disk can tell.
+    fn get_from_db_memory(&self, key: &[u8]) -> Option<Option<Bytes>> {
+        let cached = self.counters.count_read(|| MEMORY_ONLY.with(|options| self.db.get_opt(key, options)));
+        // RocksDB reports a block that is not cached with an error or with an empty value.
+        let value = cached.ok().filter(|value| value.as_ref().is_none_or(|value| !value.is_empty()))?;
+        Some(value.map(Bytes::from))
     }
 
     /// Ingests all queued SSTs and writes all cached writes to RocksDB's memtable.
@@ -389,6 +395,10 @@ impl EngineHints for RocksDataEngine {
         Box::new(LatestReader(&self.cached_db))
     }
 
+    fn memory_reader(&self) -> Box<dyn Reader + '_> {
+        Box::new(MemoryReader(&self.cached_db))
+    }
+
     fn snapshot_no_fill_cache(&self) -> Box<dyn Reader + '_> {
         self.cached_db.drained_snapshot(CachePolicy::NoFill)
     }
@@ -512,6 +522,29 @@ impl Reader for LatestReader<'_> {
         let seek = || self.0.db.iterator_opt(IteratorMode::From(start, Direction::Forward), options);
         to_pairs(self.0.counters.reads.iterate(seek))
     }
+}
+
+/// Like [`LatestReader`], but only for the keys that are in memory.
+struct MemoryReader<'a>(&'a CachedDb);
+
+impl Reader for MemoryReader<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        if let Some(value) = self.0.cache.read().get(key) {
+            return Ok(value.clone());
+        }
+        if self.0.ingest_queue.may_contain(key) {
+            return Err(needs_disk());
+        }
+        self.0.get_from_db_memory(key).ok_or_else(needs_disk)
+    }
+
+    fn scan<'a>(&'a self, _: &[u8], _: &[u8]) -> KvPairs<'a> {
+        Box::new(std::iter::once(Err(needs_disk())))
+    }
+}
+
+fn needs_disk() -> EngineError {
+    EngineError::new("read from memory", "the read needs the disk")
 }
 
 /// A reader of a RocksDB read snapshot. It does not consult the write cache, which must be drained first.

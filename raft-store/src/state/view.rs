@@ -294,6 +294,13 @@ impl<M: StateMachine> Replica<M> {
         read(applied, &view.machine, &reader)
     }
 
+    /// Like [`Replica::read_point`], with a reader that fails instead of waiting for the disk.
+    pub fn read_from_memory<T>(&self, read: impl FnOnce(&M, &dyn Reader) -> T) -> T {
+        let view = self.view.read();
+        let reader = StateMachineReader(view.db.engine.memory_reader());
+        read(&view.machine, &reader)
+    }
+
     /// Returns the key ranges that the state machine reports as garbage, and the database that they apply to.
     pub fn garbage_ranges(&self) -> Result<(Arc<DataDb>, Vec<(Bytes, Bytes)>), EngineError> {
         let view = self.lock_for_read_snapshot();

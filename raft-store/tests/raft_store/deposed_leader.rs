@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Environment;
+use flotilla_env::net::Routes;
 use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError, TcpNetwork};
 use flotilla_raft_store::test_machine::{PUT, Query, QueryResponse, TestKv, command};
 use flotilla_raft_store::{
@@ -32,7 +33,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use tonic::service::Routes;
 
 use crate::common::{CLUSTER, TEST_TIMEOUT, eventually, replica};
 

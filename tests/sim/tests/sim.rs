@@ -18,6 +18,7 @@ mod balancing;
 mod batches;
 mod broken_links;
 mod continuous;
+mod direct_calls;
 mod disk;
 mod disk_space;
 mod full;

@@ -1,4 +1,7 @@
 //! Decides which writes of a batch are proposed. The others are refused without a Raft round trip.
+//!
+//! The checks for a handoff and a freeze do not wait for the disk. If they would have to, the write is
+//! proposed, and the state machine refuses it.
 
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Command, Reply, ShardPhase, command};
@@ -86,8 +89,8 @@ impl CommandHandler {
         }
         let is_leader = group.is_leader() && group.leader().is_some();
         let key = routed.op.primary_key().filter(|_| is_leader)?.clone();
-        match group.read_local(Query::Get { shard, key, now_ms: 0, locks: LockMode::Ignore }) {
-            Ok(QueryResult::Reply(reply)) if !reply.is_outcome() => Some(reply),
+        match group.read_from_memory(Query::Get { shard, key, now_ms: 0, locks: LockMode::Ignore })? {
+            (QueryResult::Reply(reply), _) if !reply.is_outcome() => Some(reply),
             _ => None,
         }
     }
@@ -100,8 +103,8 @@ fn freeze_refusal(machine: &ShardKv, routed: &RoutedCommand, write: &command::Wr
     if !machine.is_frozen() || !routed.group.is_leader() || routed.group.leader().is_none() {
         return None;
     }
-    match routed.group.read_local(Query::PrecheckWrite(write.clone())) {
-        Ok(QueryResult::Reply(refusal)) => {
+    match routed.group.read_from_memory(Query::PrecheckWrite(write.clone()))? {
+        (QueryResult::Reply(refusal), _) => {
             log_refused_keep_alive(machine, write, &refusal);
             Some(refusal)
         }

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   service (unary) --+                          +-- read:  ReadIndex, or a stale local read
-//!                     +--> command_handler: -----+
-//!   stream -----------+    route, retry, park    +-- write: one proposal for a batch of one or more writes
+//!   local (gateway) --+--> command_handler: -----+
+//!   stream, batch ----+    route, retry, park    +-- write: one proposal for a batch of one or more writes
 //! ```
 //!
 //! A command names its group. The handler hashes the key to a shard and passes the command to the local
@@ -26,8 +26,10 @@
 //! let keys expire.
 
 mod admission;
+mod batch;
 pub mod command_handler;
 pub mod expiry;
+mod local;
 mod lock_queue;
 pub mod lock_waiters;
 mod parked;
@@ -35,6 +37,7 @@ mod quota;
 mod read;
 pub mod reply;
 mod reservations;
+mod scan;
 pub mod service;
 mod shares;
 mod stream;

@@ -30,29 +30,61 @@ pub(super) async fn read_local(
     query: Query,
 ) -> Result<QueryResult, Reply> {
     let quota = &handler.quota;
-    let mut reply_bytes = 0;
-    let needs_scan = matches!(query, Query::Changes(_)) && !group.machine().is_point_read(&query);
-    if reads_by_key(&query)
-        && !needs_scan
-        && quota.has_memory(0)
-        && !quota.reads_need_permit()
-        && let Some(_permit) = quota.try_inline_read()
-    {
-        match attempt(quota, group, query.clone(), ReadPath::Inline)? {
-            Attempt::Done(result, _) => return Ok(result),
-            Attempt::NeedsMemory(bytes) => reply_bytes = bytes,
-        }
-    }
+    // A direct call shares its task with a connection, and must be able to time out if the disk hangs.
+    let is_direct_get = quota.is_direct() && matches!(query, Query::Get { .. });
+    let source = if is_direct_get { Source::Memory } else { Source::MemoryOrDisk };
+    let reply_bytes = match attempt_inline(quota, group, &query, source)? {
+        Attempt::Done(result, _) => return Ok(result),
+        Attempt::MustQueue(bytes) => bytes,
+    };
     // The caller is not polled while its client does not read, so it must not hold a permit itself.
     let gid = group.id().gid;
     let quota = quota.clone();
     let group = group.clone();
     let spawner = &handler.context.env.spawner;
     let task_spawner = spawner.clone();
-    let task =
-        spawner.run(async move { read_with_permit(&quota, &task_spawner, &group, query, reply_bytes).await });
+    let task = spawner.run(async move {
+        if is_direct_get
+            && reply_bytes == 0
+            && let Attempt::Done(result, permit) =
+                attempt_inline(&quota, &group, &query, Source::MemoryOrDisk)?
+        {
+            return Ok((result, permit));
+        }
+        read_with_permit(&quota, &task_spawner, &group, query, reply_bytes).await
+    });
     let result = task.await.unwrap_or_else(|| Err(wrong_leader(gid, None)));
     result.map(|(result, _memory_permit)| result)
+}
+
+/// Like [`read_local`], but returns `None` if the read fails or would have to queue.
+pub(super) fn try_read_inline(
+    quota: &ClientQuota,
+    group: &Group<ShardKv>,
+    query: &Query,
+) -> Option<QueryResult> {
+    match attempt_inline(quota, group, query, Source::MemoryOrDisk) {
+        Ok(Attempt::Done(result, _)) => Some(result),
+        _ => None,
+    }
+}
+
+fn attempt_inline(
+    quota: &ClientQuota,
+    group: &Group<ShardKv>,
+    query: &Query,
+    source: Source,
+) -> Result<Attempt, Reply> {
+    let needs_scan = matches!(query, Query::Changes(_)) && !group.machine().is_point_read(query);
+    if reads_by_key(query)
+        && !needs_scan
+        && quota.has_memory(0)
+        && !quota.reads_need_permit()
+        && let Some(_permit) = quota.try_inline_read()
+    {
+        return attempt(quota, group, query.clone(), ReadPath::Inline, source);
+    }
+    Ok(Attempt::MustQueue(0))
 }
 
 fn reads_by_key(query: &Query) -> bool {
@@ -74,23 +106,30 @@ async fn read_with_permit(
         let _permit = quota.read_permit(spawner, gid).await.ok_or_else(|| wrong_leader(gid, None))?;
         // The reads that had the earlier permits may have taken the memory.
         if quota.has_memory(reply_bytes) {
-            let read = || attempt(quota, group, query.clone(), ReadPath::Queued);
+            let read = || attempt(quota, group, query.clone(), ReadPath::Queued, Source::MemoryOrDisk);
             // The group moves a short scan off this thread if it turns out to be slow.
             let attempted = if ShardKv::is_short_scan(&query) { read() } else { blocking(read) };
             match attempted? {
                 Attempt::Done(result, memory_permit) => return Ok((result, memory_permit)),
-                Attempt::NeedsMemory(bytes) => reply_bytes = bytes,
+                Attempt::MustQueue(bytes) => reply_bytes = bytes,
             }
         }
     }
+}
+
+/// Where an attempt may look for its rows.
+#[derive(Clone, Copy)]
+enum Source {
+    Memory,
+    MemoryOrDisk,
 }
 
 #[allow(clippy::large_enum_variant, reason = "it is returned and matched at once")]
 enum Attempt {
     /// The result, and the memory for a page. A get's value carries its own.
     Done(QueryResult, Option<MemoryPermit>),
-    /// The result was dropped, because a reply of this size cannot be held now.
-    NeedsMemory(usize),
+    /// The read must wait for a permit and for this much memory. Any result was dropped.
+    MustQueue(usize),
 }
 
 fn attempt(
@@ -98,10 +137,16 @@ fn attempt(
     group: &Group<ShardKv>,
     query: Query,
     path: ReadPath,
+    source: Source,
 ) -> Result<Attempt, Reply> {
     let is_get = reads_by_key(&query);
-    let (mut result, read_bytes) =
-        group.read_local_metered(query).map_err(|error| read_refusal(group.id().gid, error))?;
+    let read = match source {
+        Source::Memory => group.read_from_memory(query),
+        Source::MemoryOrDisk => {
+            Some(group.read_local_metered(query).map_err(|error| read_refusal(group.id().gid, error))?)
+        }
+    };
+    let Some((mut result, read_bytes)) = read else { return Ok(Attempt::MustQueue(0)) };
     if is_get {
         quota.record_read(read_bytes, path);
     }
@@ -115,7 +160,7 @@ fn attempt(
         _ => 0,
     };
     if !quota.has_memory(reply_bytes) {
-        return Ok(Attempt::NeedsMemory(reply_bytes));
+        return Ok(Attempt::MustQueue(reply_bytes));
     }
     if let QueryResult::Reply(reply) = &mut result {
         reply.value = reply.value.take().map(|value| quota.track(value));

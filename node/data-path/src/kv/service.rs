@@ -3,24 +3,18 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvService;
 use flotilla_proto::kv_v1::{
-    ChangesRequest, ChangesResponse, Code, CommandRequest, CommandResponse, CommandStreamRequest,
-    CommandStreamResponse, CompactRequest, CompactResponse, Consistency, DeleteShardsDataRequest,
+    ChangesRequest, ChangesResponse, CommandRequest, CommandResponse, CommandStreamRequest,
+    CommandStreamResponse, CompactRequest, CompactResponse, DeleteShardsDataRequest,
     DeleteShardsDataResponse, GetDigestRequest, GetDigestResponse, GetShardsDataRequest,
     GetShardsDataResponse, GetStatusRequest, GetStatusResponse, ListLeadersRequest, ListLeadersResponse,
     PollKeyRequest, PollKeyResponse, PollLockRequest, PollLockResponse, Reply, ReserveRequest,
-    ReserveResponse, ResetClockRequest, ResetClockResponse, ScanOutput, ScanPage, ScanRequest, ScanResponse,
+    ReserveResponse, ResetClockRequest, ResetClockResponse, ScanRequest, ScanResponse,
 };
 use flotilla_resources::blocking::poll_blocking_if;
-use flotilla_server::metrics::{Operation, Outcome};
 use flotilla_server::quota::{ClientQuota, Work};
-use flotilla_shardkv::api::{LockMode, ScanQuery};
-use flotilla_types::engine::prefix_end;
-use flotilla_types::keys::covering_prefix;
-use flotilla_types::limits::{SCAN_ROWS_MAX, SHARDS_MAX};
-use flotilla_types::{GroupId, ShardId};
+use flotilla_types::GroupId;
 use futures::Stream;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tonic::{Request, Response, Status, Streaming};
@@ -28,11 +22,10 @@ use tonic::{Request, Response, Status, Streaming};
 use super::command_handler::CommandHandler;
 use super::lock_queue::hide_key_locked;
 use super::reply::complete_for_client;
+use super::scan::serve_scan;
 use crate::NodeContext;
 use crate::shard_move::source;
 
-/// The number of rows in a scan page if the request sets no limit.
-const PAGE_ROWS_DEFAULT: usize = 1000;
 /// The most keys that are reserved on an async worker thread, where more would delay other requests.
 const INLINE_RESERVED_KEYS_MAX: usize = 1024;
 
@@ -51,7 +44,7 @@ impl KvHandler {
 
 impl CommandHandler {
     /// See [`complete_for_client`].
-    fn complete(&self, reply: &mut Reply) {
+    pub(super) fn complete(&self, reply: &mut Reply) {
         complete_for_client(reply, &self.context.topology, &self.context.replicas);
     }
 
@@ -214,86 +207,5 @@ impl ShardKvService for KvHandler {
             None => self.context.digest(GroupId(gid))?,
         };
         Ok(Response::new(response))
-    }
-}
-
-/// Reads one page, for the `Scan` RPC or for a command stream.
-pub(super) async fn serve_scan(handler: &CommandHandler, request: &ScanRequest) -> ScanResponse {
-    let gid = GroupId(request.gid);
-    let received_at = tokio::time::Instant::now();
-    let response = match parse_scan(request) {
-        Ok(scan) => {
-            let page = handler.scan(gid, scan, request.consistency(), request.timeout_ms).await;
-            page.map_or_else(refusal_response, page_response)
-        }
-        Err(reply) => refusal_response(reply),
-    };
-    let outcome = response.refusal.as_ref().map_or(Outcome::Ok, Outcome::of_reply);
-    handler.record(gid, Operation::Scan, outcome, received_at.elapsed());
-    response
-}
-
-fn parse_scan(request: &ScanRequest) -> Result<ScanQuery, Reply> {
-    let invalid = |message: String| Reply { gid: request.gid, ..Reply::refused(Code::Invalid, message) };
-    let (mut start, end) = if request.prefix.is_empty() {
-        (request.start.clone(), request.end.clone())
-    } else if request.start.is_empty() && request.end.is_empty() {
-        (request.prefix.clone(), prefix_end(&request.prefix).into())
-    } else {
-        return Err(invalid("a scan takes a prefix or a range, not both".to_owned()));
-    };
-    let validation = request.validation;
-    let is_plain = request.key_set_prefixes.is_empty() && request.consistency() != Consistency::Stale;
-    if validation.is_some() && !is_plain {
-        return Err(invalid("a stale scan or one of key sets takes no validation: omit it".to_owned()));
-    }
-    let covering_prefix = covering_prefix(&start, &end);
-    if !request.cursor.is_empty() {
-        let cursor = ScanCursor::decode(&request.cursor).map_err(|error| invalid(error.to_string()))?;
-        start = start.max(cursor.key.into());
-    }
-    if request.shards.len() > SHARDS_MAX as usize {
-        let shards = request.shards.len();
-        return Err(invalid(format!(
-            "the scan lists {shards} shards, but a cluster has at most {SHARDS_MAX}"
-        )));
-    }
-    let limit = if request.limit == 0 { PAGE_ROWS_DEFAULT } else { request.limit as usize };
-    let is_count = validation.is_some_and(|it| it.output() == ScanOutput::Count);
-    Ok(ScanQuery {
-        shards: request.shards.iter().copied().map(ShardId).collect(),
-        start,
-        end,
-        // A count ignores the limit, and must not pass for a short scan.
-        rows_max: if is_count { SCAN_ROWS_MAX } else { limit.min(SCAN_ROWS_MAX) },
-        keys_only: request.keys_only,
-        key_set_prefixes: request.key_set_prefixes.clone(),
-        include_sealed: request.include_sealed && request.consistency() == Consistency::Stale,
-        // `CommandHandler::scan` chooses the mode of each read.
-        locks: LockMode::default(),
-        validation,
-        covering_prefix,
-    })
-}
-
-fn refusal_response(reply: Reply) -> ScanResponse {
-    ScanResponse { refusal: Some(reply), ..ScanResponse::default() }
-}
-
-fn page_response(page: ScanPage) -> ScanResponse {
-    let cursor = page.next.map(|key| ScanCursor { key: key.to_vec() }.encode());
-    match cursor.transpose() {
-        Ok(cursor) => ScanResponse {
-            refusal: None,
-            rows: page.rows,
-            key_sets: page.key_sets,
-            summary: page.summary,
-            databases: page.databases,
-            cursor: cursor.unwrap_or_default().into(),
-            config: page.config,
-            version: page.version,
-            omitted_shards: page.omitted_shards.into_iter().map(ShardId::get).collect(),
-        },
-        Err(error) => refusal_response(Reply::refused(Code::Invalid, error.to_string())),
     }
 }

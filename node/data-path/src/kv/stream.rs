@@ -12,16 +12,15 @@ use flotilla_proto::kv_v1::{
 use flotilla_types::GroupId;
 use flotilla_types::limits::{MESSAGE_COMMANDS_MAX, STREAMED_SCAN_RANGE_BYTES_MAX, STREAMED_SCAN_SHARDS_MAX};
 use futures::FutureExt;
-use futures::future::Either;
 use futures::stream::{FuturesUnordered, Stream, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
+use super::batch::{BatchOutcome, into_batches};
 use super::command_handler::{CommandHandler, RoutedCommand};
 use super::reply::invalid;
-use super::service::serve_scan;
-use super::write::{BatchOutcome, into_batches};
+use super::scan::serve_scan;
 
 /// The maximum number of response messages queued for the connection. While the queue is full no requests are
 /// read, which applies backpressure to the client. It is short because each message may hold a value of the
@@ -35,6 +34,8 @@ const IN_FLIGHT_MAX: usize = 4096;
 const IN_FLIGHT_BYTES: usize = 32 * 1024 * 1024;
 /// The reply size that is assumed until the first reply is seen.
 const INITIAL_REPLY_BYTES: usize = 4 * 1024 * 1024;
+/// Gets are batched only while recent replies are smaller than this.
+const BATCHED_REPLY_BYTES_MAX: usize = 16 * 1024;
 /// The number of replies at which `coalesce` stops adding more.
 const COALESCE_MAX: usize = 256;
 /// The size at which `coalesce` stops adding replies, which keeps a message well below the size limit.
@@ -58,7 +59,7 @@ pub fn serve(
 
 type ResponseSender = mpsc::Sender<Result<CommandStreamResponse, Status>>;
 
-/// The result of a single command or of a batch of writes.
+/// The result of a single command or of a batch.
 #[allow(clippy::large_enum_variant, reason = "it is returned and matched at once")]
 enum Finished {
     One(TaggedReply),
@@ -74,7 +75,7 @@ async fn run(
     // The single commands and batches in flight, and the number of commands in them.
     let mut in_flight = FuturesUnordered::new();
     let mut running = 0;
-    let one = |routed| Either::Left(execute_one(&commands, routed));
+    let one = |routed| execute_one(&commands, routed).boxed();
     let mut window = FlowWindow { reply_bytes: INITIAL_REPLY_BYTES };
     let mut open = true;
     let mut stopped = pin!(commands.context.replicas.shutdown_token().cancelled());
@@ -115,14 +116,19 @@ async fn run(
         running += capacity;
         let now = Instant::now();
         for (tag, scan) in pending.iter().take(capacity).filter_map(as_scan) {
-            in_flight.push(Either::Right(execute_scan(&commands, tag, scan.clone()).boxed()));
+            let finished = move |reply| Finished::One(TaggedReply { tag, reply: Some(reply) });
+            in_flight.push(execute_scan(&commands, scan.clone()).map(finished).boxed());
         }
         let operations = pending.drain(..capacity).filter(|tagged| as_scan(tagged).is_none());
         let routed = operations.map(|tagged| route(&commands, tagged, now));
-        let key = |routed: &Result<RoutedCommand, _>| commands.batch_key(routed.as_ref().ok()?);
+        let batches_gets =
+            window.reply_bytes < BATCHED_REPLY_BYTES_MAX && !commands.quota.reads_need_permit();
+        let key = |routed: &Result<RoutedCommand, _>| {
+            commands.batch_key(routed.as_ref().ok()?).filter(|key| batches_gets || !key.is_get)
+        };
         for batch in into_batches(routed, key, |single| in_flight.push(one(single))) {
             let batch = commands.execute_batch(batch.into_iter().filter_map(Result::ok).collect());
-            in_flight.push(Either::Right(batch.map(Finished::Batch).boxed()));
+            in_flight.push(batch.map(Finished::Batch).boxed());
         }
     }
 }
@@ -185,21 +191,22 @@ fn as_scan(tagged: &TaggedCommand) -> Option<(u64, &ScanRequest)> {
     Some((tagged.tag, tagged.command.as_ref()?.scan.as_deref()?))
 }
 
-// The page is sent as a value, so that it counts against the connection's quota as that of a get does.
-async fn execute_scan(commands: &CommandHandler, tag: u64, request: ScanRequest) -> Finished {
+/// Reads a page, and returns it as a value, so that it counts against the connection's quota as that of a get
+/// does.
+pub(super) async fn execute_scan(commands: &CommandHandler, request: ScanRequest) -> Reply {
     if !request.fits_command_stream() {
         let message = format!(
             "a scan request on a stream may have at most {STREAMED_SCAN_SHARDS_MAX} shards and \
-             {STREAMED_SCAN_RANGE_BYTES_MAX} bytes of range and cursor, and no key set prefixes: call Scan"
+             {STREAMED_SCAN_RANGE_BYTES_MAX} bytes of range and cursor, and no shard bits or key set \
+             prefixes: call Scan"
         );
-        return Finished::One(TaggedReply { tag, reply: Some(invalid(GroupId(request.gid), &message)) });
+        return invalid(GroupId(request.gid), &message);
     }
     let mut response = serve_scan(commands, &request).await;
-    let reply = response.refusal.take().unwrap_or_else(|| {
+    response.refusal.take().unwrap_or_else(|| {
         let page = commands.quota.track(prost::Message::encode_to_vec(&response).into());
         Reply { gid: request.gid, value: Some(page), ..Reply::ok() }
-    });
-    Finished::One(TaggedReply { tag, reply: Some(reply) })
+    })
 }
 
 fn reply_size(tagged: &TaggedReply) -> usize {

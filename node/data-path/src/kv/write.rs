@@ -1,78 +1,18 @@
 //! The write path. [`CommandHandler::write`] proposes a batch of writes, and a single write is a batch of
 //! one. [`admission`](super::admission) first takes out the writes that cannot succeed.
-//!
-//! A stream batches the writes that arrive together, so that they share one timer, one entry in the proposal
-//! queue and one response channel. Without batching, that overhead costs the leader almost as much as
-//! applying the writes.
-
-use std::collections::BTreeMap;
 
 use flotilla_proto::kv_v1::op::Kind as OpKind;
-use flotilla_proto::kv_v1::{Code, Reply, TaggedReply};
+use flotilla_proto::kv_v1::{Code, Reply};
 use flotilla_resources::blocking::poll_blocking_if;
-use flotilla_types::GroupId;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::time::{Instant, timeout_at};
 
 use super::admission::{Admitted, log_refused_keep_alive};
-use super::command_handler::{CommandHandler, RoutedCommand, is_transient};
-use super::lock_queue::hide_key_locked;
+use super::command_handler::{CommandHandler, RoutedCommand};
 use super::quota::with_counted_reply;
 use super::reply::{applied_reply, propose_refusal, timed_out};
 
-/// The most comparisons and operations of a transaction that joins a batch.
-const BATCHED_TXN_OPS_MAX: usize = 32;
-
-/// Writes may share a batch if they go to the same group and their timeouts are within a factor of two.
-type BatchKey = (GroupId, Option<u32>);
-
-/// The result of the one attempt that a batch gets.
-pub(super) struct BatchOutcome {
-    /// The final replies.
-    pub replies: Vec<TaggedReply>,
-    /// The writes that were not applied and must be retried individually, so that they delay no others.
-    pub retries: Vec<RoutedCommand>,
-}
-
 impl CommandHandler {
-    /// Returns the key of the batch that a command may join, or `None` if it must run on its own.
-    pub(super) fn batch_key(&self, routed: &RoutedCommand) -> Option<BatchKey> {
-        let key = batch_key(routed.gid(), routed.op.kind.as_ref()?, routed.timeout_ms)?;
-        let runs_alone = match &routed.op.kind {
-            Some(OpKind::Txn(txn)) => {
-                self.needs_coordinator(routed) || !self.throttled_shards(routed.gid(), txn).is_empty()
-            }
-            _ => self.context.moves.write_throttle.is_throttled(routed.gid(), routed.shard),
-        };
-        (!runs_alone && !self.is_reserved(routed)).then_some(key)
-    }
-
-    /// Attempts a batch of writes with the same [`BatchKey`] once.
-    pub(super) async fn execute_batch(&self, mut batch: Vec<RoutedCommand>) -> BatchOutcome {
-        if let Some(deadline) = batch.iter().map(|routed| routed.deadline).max() {
-            // After a timeout the proposed writes have no reply, which `take_reply` reports.
-            let _ = timeout_at(deadline, self.write(&mut batch)).await;
-        }
-        let mut outcome = BatchOutcome { replies: Vec::with_capacity(batch.len()), retries: Vec::new() };
-        let now = Instant::now();
-        for mut routed in batch {
-            let reply = routed.take_reply();
-            // The whole batch is refused if it is too large, or if one write needs a later cluster version.
-            let retry = is_transient(&reply)
-                || flotilla_shardkv::is_expiry_conflict(&reply)
-                || matches!(reply.code(), Code::TooLarge | Code::Invalid | Code::KeyLocked | Code::OutDated);
-            if retry && now < routed.deadline {
-                outcome.retries.push(routed);
-            } else {
-                let reply = self.hooks.on_reply(hide_key_locked(reply));
-                self.record_command(&routed, &reply, now);
-                outcome.replies.push(TaggedReply { tag: routed.tag, reply: Some(reply) });
-            }
-        }
-        outcome
-    }
-
     /// Proposes writes to one group as one proposal, and stores each reply in its write.
     pub(super) async fn write(&self, writes: &mut [RoutedCommand]) {
         let Some(group) = writes.first().map(|routed| routed.group.clone()) else { return };
@@ -175,54 +115,5 @@ impl CommandHandler {
                 return Ok(reply);
             }
         }
-    }
-}
-
-// Gets, and transactions with gets or many operations, run on their own: their replies can be large, so the
-// stream must be able to send them one at a time.
-fn batch_key(gid: GroupId, op: &OpKind, timeout_ms: u32) -> Option<BatchKey> {
-    let runs_alone = match op {
-        OpKind::Txn(txn) => txn.op_count() > BATCHED_TXN_OPS_MAX || txn.ops().any(|op| op.is_read_only()),
-        single => single.is_read_only(),
-    };
-    (!runs_alone).then_some((gid, timeout_ms.checked_ilog2()))
-}
-
-/// Returns the batches of two or more items with the same key, and passes every other item to `single`.
-pub(super) fn into_batches<T>(
-    items: impl Iterator<Item = T>,
-    key: impl Fn(&T) -> Option<BatchKey>,
-    mut single: impl FnMut(T),
-) -> Vec<Vec<T>> {
-    let mut by_key = BTreeMap::<_, Vec<_>>::new();
-    for item in items {
-        match key(&item) {
-            Some(key) => by_key.entry(key).or_default().push(item),
-            None => single(item),
-        }
-    }
-    let (batches, singles) = by_key.into_values().partition::<Vec<_>, _>(|batch| batch.len() > 1);
-    singles.into_iter().flatten().for_each(single);
-    batches
-}
-
-#[cfg(test)]
-mod tests {
-    use flotilla_proto::kv_v1::{Get, Put};
-
-    use super::*;
-
-    #[test]
-    fn writes_to_one_group_with_similar_timeouts_share_a_batch() {
-        let put = OpKind::Put(Put::default());
-        let get = OpKind::Get(Get::default());
-        let requests = [(7, &put, 1800), (7, &get, 1800), (7, &put, 1799), (8, &put, 1800), (7, &put, 100)];
-        let key = |index: &usize| {
-            let (gid, op, timeout_ms) = requests[*index];
-            batch_key(GroupId(gid), op, timeout_ms)
-        };
-        let mut singles = Vec::new();
-        assert_eq!(into_batches(0..requests.len(), key, |index| singles.push(index)), [[0, 2]]);
-        assert_eq!(singles, [1, 4, 3]);
     }
 }

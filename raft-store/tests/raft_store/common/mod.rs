@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_env::Environment;
 use flotilla_env::failpoints::Failpoints;
+use flotilla_env::net::Routes;
 use flotilla_raft_store::test_machine::{APPEND, Command, Query, QueryResponse, Response, TestKv, command};
 use flotilla_raft_store::{
     Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, RaftServer, ReplicaId, Store, StoreError,
@@ -19,7 +20,6 @@ use flotilla_server::{Port, grpc_server};
 use flotilla_types::{ClusterId, ConfigNum, GroupId, MemberId, NodeId, StateMachine};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
 
 pub const CLUSTER: ClusterId = ClusterId(42);
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,17 +1,20 @@
-//! Writes that reach a node without a client: in one stream message, at a stale leader, and without a caller.
+//! Commands that reach a node without a client: in one message, at a stale leader, and without a caller.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flotilla_node::code_probe;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{
-    Code, CommandRequest, CommandStreamRequest, Op, Put, Reply, TaggedCommand, WriteId, op,
+    Code, CommandRequest, CommandStreamRequest, Get, Op, Put, Reply, TaggedCommand, WriteId, op,
 };
 use flotilla_sim::net::{HostId, address, connect};
 use flotilla_sim::world::World;
 use tokio::time::sleep;
 
 use crate::scripted;
+
+const WARM_UP_GETS: usize = 300;
 
 /// Sends the commands to `node` in one message, and returns the replies in their order.
 pub async fn send(world: &World, node: HostId, commands: Vec<Option<CommandRequest>>) -> Vec<Reply> {
@@ -64,6 +67,41 @@ fn each_write_of_a_batch_gets_its_own_reply() {
         assert_eq!((mixed[1].version, mixed[3].version), (first[2].version, first[0].version));
         assert!(client.get("k2").await.expect("a read").is_some());
         assert_eq!(client.get("k5").await.expect("a read"), None);
+    });
+}
+
+/// Returns enough gets of the key `small` that a new stream begins to batch, and then gets of `keys`.
+fn gets(keys: &[&'static str]) -> Vec<Option<CommandRequest>> {
+    let get = |key: &&'static str| {
+        let op = Some(Op { kind: Some(op::Kind::Get(Get { key: (*key).into(), any_type: false })) });
+        Some(CommandRequest { gid: 1, op, timeout_ms: 5000, ..CommandRequest::default() })
+    };
+    ["small"; WARM_UP_GETS].iter().chain(keys).map(get).collect()
+}
+
+#[test]
+fn gets_of_a_batch_share_a_confirmation_and_each_gets_its_own_reply() {
+    const LARGE_BYTES: usize = 600 * 1024;
+    scripted::with_cluster(scripted::plan(3, 1, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        client.put("small", "v").await.expect("a write");
+        client.put("large", vec![0; LARGE_BYTES]).await.expect("a write");
+        client.put_with_ttl("expired", "v", Duration::from_millis(1)).await.expect("a write");
+        let leader = scripted::leader(&world, 1);
+        let confirmations = || world.failpoints.probes().get(code_probe::READ_INDEX_REQUESTED).copied();
+        let before = confirmations().unwrap_or(0);
+
+        let replies =
+            send(&world, leader, gets(&["missing", "expired", "large", "large", "large", "small"])).await;
+        let sizes: Vec<_> = replies.iter().map(|reply| reply.value.as_ref().map(bytes::Bytes::len)).collect();
+        let large = Some(LARGE_BYTES);
+        assert_eq!(sizes[..WARM_UP_GETS], [Some(1); WARM_UP_GETS]);
+        assert_eq!(sizes[WARM_UP_GETS..], [None, None, large, large, large, Some(1)]);
+        assert!(replies.iter().all(Reply::is_outcome));
+        let used = confirmations().expect("a confirmation") - before;
+        assert!(used < WARM_UP_GETS as u64 / 2, "{used} confirmations");
+
+        let redirected = send(&world, leader % 3 + 1, gets(&[])).await;
+        assert_eq!(codes(&redirected), [Code::WrongLeader; WARM_UP_GETS]);
     });
 }
 
