@@ -141,7 +141,7 @@ impl ShardKv {
             let served = self.expiring.iter().filter(|shard| self.serves(**shard));
             return served.map(|&shard| Action::Expire { shard }).collect();
         }
-        let pulls = self.moving.iter().filter_map(|shard| self.pull_action(*shard));
+        let pulls = self.moving.pulls().filter_map(|shard| self.pull_action(shard));
         let deletes = self
             .pending_source_gcs
             .iter()
@@ -166,13 +166,13 @@ impl ShardKv {
     /// Returns whether everything that [`Self::pending_actions`] reads is as in `before`, in constant time.
     ///
     /// The collections are copied on write, so one that has changed has another address. The states of single
-    /// shards matter only during a move, and for choosing among too many expiring shards.
+    /// shards matter only during a pull, and for choosing among too many expiring shards.
     pub(crate) fn has_same_action_inputs(&self, before: &Self) -> bool {
-        self.moving.is_empty()
+        self.moving.pulls().next().is_none()
             && self.expiring.len() <= EXPIRING_SHARDS_MAX
             && self.group == before.group
             && self.has_open_txns() == before.has_open_txns()
-            && Arc::ptr_eq(&self.moving, &before.moving)
+            && self.moving.is_unchanged_since(&before.moving)
             && Arc::ptr_eq(&self.expiring, &before.expiring)
             && Arc::ptr_eq(&self.configs, &before.configs)
             && Arc::ptr_eq(&self.freezes, &before.freezes)

@@ -242,7 +242,7 @@ impl ShardKv {
                 format!("freeze {id} is for config {}, but the group is at config {config}", freeze.config),
             )
         } else if freeze.config > config || self.settled().get() != config {
-            let moving = self.moving.len();
+            let moving = self.moving.shards().len();
             let pending_gcs = self.pending_source_gcs.len();
             let expected = freeze.config;
             let message = format!(

@@ -196,6 +196,7 @@ mod install;
 mod invariants;
 mod key_sets;
 mod large_replies;
+mod move_queues;
 mod moves;
 mod options;
 mod read;

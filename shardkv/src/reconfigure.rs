@@ -157,8 +157,7 @@ impl ShardKv {
 
     // Deletes the configs that every shard has already compared with their successors.
     fn compact_configs(&mut self, rows: &mut IndexedWriteBatch<'_>) {
-        let needed =
-            self.moving.iter().map(|shard| self.processed_config(*shard)).min().unwrap_or(self.config());
+        let needed = self.moving.oldest_config().unwrap_or(self.config());
         while let Some((&num, _)) = self.configs.first_key_value()
             && num < needed
         {
@@ -169,8 +168,8 @@ impl ShardKv {
 
     /// Returns the highest config up to which all moves have finished, including the deletion at the source.
     pub(crate) fn settled(&self) -> ConfigNum {
-        let moves = self.moving.iter().map(|shard| self.processed_config(*shard).previous());
-        let deletes = self.pending_source_gcs.keys().map(|(config, _)| config.previous());
-        moves.chain(deletes).min().unwrap_or(self.config()).min(self.config())
+        let oldest_delete = self.pending_source_gcs.first_key_value().map(|((config, _), _)| *config);
+        let unfinished = self.moving.oldest_config().into_iter().chain(oldest_delete);
+        unfinished.map(ConfigNum::previous).fold(self.config(), ConfigNum::min)
     }
 }

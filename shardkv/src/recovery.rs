@@ -203,7 +203,7 @@ impl ShardKv {
     }
 
     fn finish_refill(&mut self, rows: &mut IndexedWriteBatch<'_>) -> Result<(), EngineError> {
-        for shard in self.moving.iter().copied().collect::<Vec<_>>() {
+        for shard in self.moving.shards() {
             let mut state = self.state(shard).clone();
             state.phase = Some(Phase::Serving(Serving {}));
             state.time_ms = state.time_ms.max(std::mem::take(&mut state.restored_time_ms));

@@ -21,6 +21,7 @@ use crate::api::op::{Kind as OpKind, Op};
 use crate::api::txn::IntentId;
 use crate::api::{self, Code, Command, Query, QueryResult, Reply, Response, ShardPhase};
 use crate::invariants::{group_violation, shard_violation};
+use crate::move_queues::MoveQueues;
 use crate::options::Options;
 use crate::rows::RowKey;
 use crate::shard_table::ShardTable;
@@ -45,8 +46,7 @@ pub struct ShardKv {
     /// Empty only until a new group has fetched its base config, the one before its `Join`.
     pub(crate) configs: Arc<BTreeMap<ConfigNum, Arc<ShardConfig>>>,
     pub(crate) shards: ShardTable,
-    /// The shards in `Pulling` or `BePulling`.
-    pub(crate) moving: Arc<BTreeSet<ShardId>>,
+    pub(crate) moving: MoveQueues,
     /// The shards that may have keys with a TTL.
     pub(crate) expiring: Arc<BTreeSet<ShardId>>,
     /// The source groups that have yet to delete a shard that moved here, by config and shard.
@@ -153,7 +153,8 @@ impl ShardKv {
     }
 
     fn cache_state(&mut self, shard: ShardId, state: ShardState) {
-        set_membership(&mut self.moving, shard, state.move_config().is_some());
+        let before = self.shards.get(shard).expect("callers check that the shard exists");
+        self.moving.update(shard, before, &state);
         set_membership(&mut self.expiring, shard, state.next_expiry_ms != 0);
         if state.txn_rows == 0 && self.open_txns.contains_key(&shard) {
             Arc::make_mut(&mut self.open_txns).remove(&shard);
@@ -237,7 +238,7 @@ impl ShardKv {
             group: GroupRow { config: base.get(), reported: base.get(), ..GroupRow::default() },
             configs: Arc::new(configs),
             shards: ShardTable::new(options.shards),
-            moving: Arc::default(),
+            moving: MoveQueues::default(),
             expiring: Arc::default(),
             pending_source_gcs: Arc::default(),
             freezes: Arc::default(),

@@ -1,7 +1,7 @@
 //! The work of a command, a log entry and a page of a scan is bounded by the stored data that it touches, not
 //! by the size of the request.
 
-use flotilla_shardkv::api::command::{Kind, Tick};
+use flotilla_shardkv::api::command::{Kind, MoveId, Tick};
 use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
 use flotilla_shardkv::api::{
     Code, Freeze, LockMode, Query, QueryResult, Reply, ScanQuery, ShardStatus, WriteId,
@@ -203,6 +203,25 @@ fn leader_attends_to_the_shards_that_expire_first() {
 }
 
 #[test]
+fn leader_pulls_a_bounded_number_of_waiting_shards_from_each_source_and_config() {
+    let options = Options::new(GroupId(1), ConfigNum(1), 3000);
+    let engine = MemEngine::default();
+    let kv = ShardKv::open(&options, &engine.view()).expect("an empty engine opens");
+    let mut group = Group { kv, engine };
+    for (num, owners) in [(1, [2, 2, 3]), (2, [1, 2, 1]), (3, [1, 1, 1])] {
+        let shards = owners.into_iter().flat_map(|gid| [gid; 1000]).collect();
+        group.apply(Kind::Reconfigure(ShardConfig { num, shards, cluster_version: 1 }));
+    }
+    let pulled = |group: &Group| -> Vec<u32> {
+        let shard = |action| if let Action::Pull { shard, .. } = action { Some(shard.get()) } else { None };
+        group.kv.actions().into_iter().filter_map(shard).collect()
+    };
+    assert_eq!(pulled(&group), (0..64).chain(2000..2064).chain(1000..1064).collect::<Vec<_>>());
+    group.apply(Kind::AbandonMove(MoveId { shard: 0, config: 2 }));
+    assert_eq!(pulled(&group)[..64], (1..65).collect::<Vec<_>>());
+}
+
+#[test]
 fn only_commands_that_change_the_actions_wake_the_reconciler() {
     let mut group = Group::new(1);
     let config = |num, gid| Kind::Reconfigure(ShardConfig { num, shards: vec![gid], cluster_version: 1 });
@@ -215,6 +234,7 @@ fn only_commands_that_change_the_actions_wake_the_reconciler() {
         ("a config without moves", config(2, 1), false),
         ("the same config again", config(2, 1), true),
         ("a move", config(3, 2), false),
+        ("a put while the shard moves away", write(4, put(b"a", b"w", 0)), true),
     ] {
         let before = group.kv.clone();
         group.apply(command);

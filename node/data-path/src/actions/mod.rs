@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use crate::NodeContext;
 use crate::code_probe;
 use crate::kv::command_handler::CommandHandler;
-use crate::replica::reconciler::{ActionError, ActionExecutor};
+use crate::replica::reconciler::{ActionError, ActionExecutor, WorkId};
 use crate::shard_move::MoveTarget;
 
 /// The executor for one replica of one shard group.
@@ -74,13 +74,16 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
         })
     }
 
-    fn is_same_work(&self, action: &Action, other: &Action) -> bool {
-        match (action, other) {
-            (
-                Action::Pull { shard, config, .. },
-                Action::Pull { shard: other_shard, config: other_config, .. },
-            ) => (shard, config) == (other_shard, other_config),
-            _ => action == other,
+    fn work_id(&self, action: &Action) -> WorkId {
+        match *action {
+            Action::FetchConfig { num } => ("fetch", num.get(), 0),
+            Action::Pull { shard, config, .. } => ("pull", shard.get().into(), config.get()),
+            Action::DeleteAtSource { shard, config, .. } => ("delete", shard.get().into(), config.get()),
+            Action::Report { settled } => ("report", settled.get(), 0),
+            Action::Expire { shard } => ("expire", shard.get().into(), 0),
+            Action::AwaitFreezeExpiry { freeze, renewals, .. } => ("freeze", freeze, renewals),
+            Action::ResolveTxns => ("resolve", 0, 0),
+            Action::AwaitRestore { restore } => ("restore", restore, 0),
         }
     }
 

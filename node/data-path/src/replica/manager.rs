@@ -34,7 +34,7 @@ use futures::future::BoxFuture;
 use tokio::time::timeout;
 use tracing::{Instrument, error, info, info_span, warn};
 
-use super::reconciler::{ActionError, ActionExecutor, reconcile};
+use super::reconciler::{ActionError, ActionExecutor, WorkId, reconcile};
 use super::{HostedReplica, ReplicaError, RunningReplica, membership};
 use crate::NodeContext;
 use crate::actions::ShardKvExecutor;
@@ -474,6 +474,10 @@ impl ActionExecutor<ShardCtrler> for NoopExecutor {
         action: <ShardCtrler as StateMachine>::Action,
     ) -> BoxFuture<'static, Result<<ShardCtrler as StateMachine>::Outcome, ActionError>> {
         match action {}
+    }
+
+    fn work_id(&self, action: &<ShardCtrler as StateMachine>::Action) -> WorkId {
+        match *action {}
     }
 }
 

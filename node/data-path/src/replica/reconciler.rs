@@ -12,7 +12,7 @@
 //! An executor can pipeline work that has many steps, such as a shard copy: the step that
 //! [`ActionExecutor::next_action`] returns runs while the previous outcome is still being committed.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +47,10 @@ const SLOW_PROPOSAL_MS: u64 = 1500;
 #[error("{0}")]
 pub struct ActionError(pub String);
 
+/// Identifies the work that an action is a step of: its kind, and up to two numbers such as a shard and a
+/// config.
+pub type WorkId = (&'static str, u64, u64);
+
 /// Performs the I/O for the actions of state machine `M`.
 pub trait ActionExecutor<M: StateMachine>: Send + Sync + 'static {
     /// Executes one action. It must enforce its own timeout for I/O, and may be cancelled at any await.
@@ -55,11 +59,8 @@ pub trait ActionExecutor<M: StateMachine>: Send + Sync + 'static {
     /// Fails if this attempt did not produce an outcome. The reconciler retries with backoff.
     fn execute(&self, action: M::Action) -> BoxFuture<'static, Result<M::Outcome, ActionError>>;
 
-    /// Returns whether two actions are steps of the same work. The reconciler runs only one of those at a
-    /// time.
-    fn is_same_work(&self, action: &M::Action, other: &M::Action) -> bool {
-        action == other
-    }
+    /// Returns the work that `action` is a step of. The reconciler runs only one step of it at a time.
+    fn work_id(&self, action: &M::Action) -> WorkId;
 
     /// Returns the action that will follow once `outcome` is applied, if it is known and may start now.
     ///
@@ -117,9 +118,9 @@ struct Reconciler<M: StateMachine> {
     group: Group<M>,
     executor: Arc<dyn ActionExecutor<M>>,
     env: Environment,
-    running: FuturesUnordered<BoxFuture<'static, (M::Action, ActionResult<M>)>>,
-    in_flight: Vec<M::Action>,
-    delayed: Vec<DelayedAction<M::Action>>,
+    running: FuturesUnordered<BoxFuture<'static, (WorkId, ActionResult<M>)>>,
+    in_flight: BTreeSet<WorkId>,
+    delayed: BTreeMap<WorkId, DelayedAction<M::Action>>,
 }
 
 /// Executes the state machine's actions whenever this replica is the leader. Runs until the group stops.
@@ -139,8 +140,8 @@ pub async fn reconcile<M: StateMachine>(
         executor,
         env,
         running: FuturesUnordered::new(),
-        in_flight: Vec::new(),
-        delayed: Vec::new(),
+        in_flight: BTreeSet::new(),
+        delayed: BTreeMap::new(),
     };
     loop {
         // The role comes from this channel, so that no change can fall between reading it and waiting.
@@ -153,8 +154,8 @@ pub async fn reconcile<M: StateMachine>(
             tokio::select! {
                 changed = role.changed() => if changed.is_err() { return },
                 Ok(()) = actions.changed() => if faults.fires(failpoint::LOST_WAKE_UP) { continue },
-                Some((action, result)) = reconciler.running.next() => {
-                    reconciler.on_action_finished(action, result);
+                Some((work, result)) = reconciler.running.next() => {
+                    reconciler.on_action_finished(work, result);
                 }
                 () = sleep_until(retry_at.unwrap_or(polled_at)), if retry_at.is_some() => {}
                 Ok(()) = recheck.changed(), if is_leader => {
@@ -177,7 +178,7 @@ impl<M: StateMachine> Reconciler<M> {
         loop {
             tokio::select! {
                 biased;
-                Some((action, result)) = self.running.next() => self.on_action_finished(action, result),
+                Some((work, result)) = self.running.next() => self.on_action_finished(work, result),
                 () = &mut timer => return,
             }
         }
@@ -190,18 +191,17 @@ impl<M: StateMachine> Reconciler<M> {
             self.reset();
             return None;
         }
-        let actions = self.group.actions();
-        self.delayed.retain(|delayed| actions.contains(&delayed.action));
-        for action in actions {
-            let is_busy = |busy: &M::Action| self.executor.is_same_work(busy, &action);
-            let busy = self.in_flight.len() >= IN_FLIGHT_MAX || self.in_flight.iter().any(is_busy);
-            let is_delayed =
-                self.delayed.iter().any(|delayed| delayed.action == action && delayed.retry_at > now);
-            if !busy && !is_delayed {
-                self.start(action);
+        let mut delayed_before = std::mem::take(&mut self.delayed);
+        for action in self.group.actions() {
+            let work = self.executor.work_id(&action);
+            let delayed = delayed_before.remove(&work).filter(|delayed| delayed.action == action);
+            let is_due = delayed.as_ref().is_none_or(|delayed| delayed.retry_at <= now);
+            self.delayed.extend(delayed.map(|delayed| (work, delayed)));
+            if is_due && self.in_flight.len() < IN_FLIGHT_MAX && self.in_flight.insert(work) {
+                self.start(work, action);
             }
         }
-        self.delayed.iter().map(|delayed| delayed.retry_at).filter(|retry_at| *retry_at > now).min()
+        self.delayed.values().map(|delayed| delayed.retry_at).filter(|retry_at| *retry_at > now).min()
     }
 
     // Cancels all actions. The next poll on a leader derives them from the state again.
@@ -211,26 +211,19 @@ impl<M: StateMachine> Reconciler<M> {
         self.delayed.clear();
     }
 
-    fn start(&mut self, action: M::Action) {
-        self.in_flight.push(action.clone());
+    fn start(&mut self, work: WorkId, action: M::Action) {
         let group = self.group.clone();
         let executor = self.executor.clone();
         let env = self.env.clone();
-        self.running.push(Box::pin(async move {
-            let result = run_action(&group, &*executor, action.clone(), &env).await;
-            (action, result)
-        }));
+        self.running
+            .push(Box::pin(async move { (work, run_action(&group, &*executor, action, &env).await) }));
     }
 
-    fn on_action_finished(&mut self, action: M::Action, result: ActionResult<M>) {
-        self.in_flight.retain(|busy| *busy != action);
-        let (action, failure) = match result {
-            Ok(()) => (action, None),
-            Err((step, failure)) => (step, Some(failure)),
-        };
-        let position = self.delayed.iter().position(|delayed| delayed.action == action);
-        let before = position.map(|position| self.delayed.swap_remove(position));
-        let Some(failure) = failure else { return };
+    fn on_action_finished(&mut self, work: WorkId, result: ActionResult<M>) {
+        self.in_flight.remove(&work);
+        let before = self.delayed.remove(&work);
+        let Err((action, failure)) = result else { return };
+        let before = before.filter(|delayed| delayed.action == action);
         let failures = before.map_or(0, |delayed| delayed.failures).saturating_add(1);
         debug!(
             gid = self.group.id().gid.get(),
@@ -241,7 +234,7 @@ impl<M: StateMachine> Reconciler<M> {
         );
         self.executor.on_failed(&action, &failure);
         let retry_at = Instant::now() + BACKOFF.delay_after(failures, &*self.env.random);
-        self.delayed.push(DelayedAction { action, failures, retry_at });
+        self.delayed.insert(work, DelayedAction { action, failures, retry_at });
     }
 }
 

@@ -13,7 +13,7 @@ use flotilla_types::{
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::{ActionError, ActionExecutor, run_action};
+use super::{ActionError, ActionExecutor, WorkId, run_action};
 
 /// A state machine that counts up to `END`, with one action per step.
 #[derive(Clone, Debug)]
@@ -100,6 +100,10 @@ impl ActionExecutor<Counter> for StepExecutor {
             }
             Ok(())
         })
+    }
+
+    fn work_id(&self, _: &u64) -> WorkId {
+        ("count", 0, 0)
     }
 
     fn next_action(&self, step: &u64, (): &()) -> Option<u64> {
