@@ -18,6 +18,7 @@ use flotilla_types::GroupId;
 use futures::FutureExt;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info, info_span, warn};
@@ -32,9 +33,11 @@ use crate::BackupContext;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a failed step is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Files of one group that are dumped concurrently. While one is fsynced and recorded in the job, the next is
-/// read and compressed.
+/// Files of one group that are dumped concurrently. While one is fsynced, the next is read and compressed.
 const CONCURRENT_DUMPS_MAX: usize = 2;
+/// Further files that may wait to be recorded in the job. Their records share the controller's log entries,
+/// which would otherwise set the pace for thousands of small shards.
+const CONCURRENT_RECORDS_MAX: usize = 64;
 /// The number of object store failures without upload progress after which the job fails. Each failure is a
 /// request that has used up its own retries.
 const TARGET_FAILURES_MAX: u32 = 240;
@@ -135,6 +138,7 @@ impl MigrationWorker {
                 stop,
                 target_health: Mutex::default(),
                 dump_key: OnceLock::new(),
+                dump_permits: Semaphore::new(CONCURRENT_DUMPS_MAX),
             };
             let (migration, gid, _) = key;
             self.context.env.spawner.spawn(assignment.run().instrument(info_span!(
@@ -212,6 +216,7 @@ struct Assignment {
     target_health: Mutex<TargetHealth>,
     /// The job's encryption key. It is read once, because the credentials file may be rewritten at any time.
     dump_key: OnceLock<Option<BackupKey>>,
+    dump_permits: Semaphore,
 }
 
 /// Tracks the object store failures since an assignment last made upload progress.
@@ -436,8 +441,9 @@ impl Assignment {
             file.meta.as_ref().is_some_and(|meta| staging.has_file(job.dump_id(), file.index, meta.length))
         };
         let missing = files.iter().filter(|file| !is_staged(file));
-        let dumps: Vec<_> = missing.map(|file| self.dump_file(job, file).boxed()).collect();
-        stream::iter(dumps).buffer_unordered(CONCURRENT_DUMPS_MAX).try_collect::<()>().await?;
+        let dumps = missing.map(|file| self.dump_file(job, file).boxed());
+        let concurrency = CONCURRENT_DUMPS_MAX + CONCURRENT_RECORDS_MAX;
+        stream::iter(dumps.collect::<Vec<_>>()).buffer_unordered(concurrency).try_collect::<()>().await?;
         // Other groups may take hours. Wait here instead of starting another step, which would fetch the
         // files of all groups from the controller again.
         while !self.wait_for_job(|job| job.state() != JobState::Dump).await && files.iter().all(is_staged) {}
@@ -458,7 +464,9 @@ impl Assignment {
     /// Dumps one file, and records its metadata in the job.
     async fn dump_file(&self, job: &Job, file: &DumpFile) -> Result<(), WorkerError> {
         let key = self.dump_key(job)?;
+        let permit = self.dump_permits.acquire().await;
         let meta = dumper::dump_file(&self.worker.context, job, file, key, &self.stop).await;
+        drop(permit);
         let meta = meta.map_err(|error| self.classify_dump_error(&error, job))?;
         self.worker.context.metrics.set_last_error("");
         self.propose(Kind::FileDumped(FileDumped { file: file.index, meta: Some(meta) })).await?;
@@ -467,16 +475,16 @@ impl Assignment {
 
     /// Uploads the group's remaining files concurrently.
     ///
-    /// The uploader admits `2 * parallel_parts` files per node. The concurrency here is twice that, so that
-    /// the same number of finished files can wait to be recorded in the job.
+    /// The uploader admits `2 * parallel_parts` files per node. The others wait to be recorded in the job.
     async fn upload(&self, job: &Job, files: &[DumpFile]) -> Result<(), WorkerError> {
         let gid = self.key.1;
         let uploader = self.worker.uploader(job);
         let uploader = uploader.map_err(|error| self.on_target_error(job, &error))?;
-        let concurrency = 4 * job.options.unwrap_or_default().with_defaults().parallel_parts as usize;
+        let parallel_parts = job.options.unwrap_or_default().with_defaults().parallel_parts as usize;
+        let concurrency = 2 * parallel_parts + CONCURRENT_RECORDS_MAX;
         let remaining = files.iter().filter(|file| file.stage() != FileStage::Done);
         let uploads: Vec<_> = remaining.map(|file| self.upload_file(&uploader, job, file).boxed()).collect();
-        stream::iter(uploads).buffer_unordered(concurrency.max(1)).try_collect::<()>().await?;
+        stream::iter(uploads).buffer_unordered(concurrency).try_collect::<()>().await?;
         self.wait_for_job(|job| job.group(gid).is_none_or(|group| group.files_done >= group.files_planned))
             .await;
         Ok(())
