@@ -177,6 +177,10 @@ pub(crate) trait Script: Send + Sync {
     /// Runs the script from its start, and blocks meanwhile. It may be called several times.
     fn run(&self, overlay: &mut Overlay) -> Result<Value, Stop>;
 
+    /// Returns the [steps](crate::overlay::working_memory::INLINE_STEPS_MAX) of the latest run of the same
+    /// text. One that has not run, or that needed a blocking thread, has too many for an inline run.
+    fn expected_steps(&self) -> u64;
+
     /// Returns the SHA-1 of the script if it may write keys that it does not declare: it has done so, or it
     /// has not completed a run yet. Its calls may then conflict whichever keys they declare.
     fn undeclared_writer(&self) -> Option<[u8; 20]>;

@@ -4,6 +4,8 @@
 //! for an async worker thread. Commands therefore charge a [`Meter`] before such work. A run that exceeds its
 //! allowance stops, waits for memory, and is repeated on a blocking thread. One command may charge at most
 //! the whole share, which also bounds the work of one that names a key many times.
+//!
+//! Scripts charge it their *steps*, but only in an *inline* run, which is one on an async worker thread.
 
 use std::sync::Arc;
 
@@ -21,6 +23,9 @@ pub(crate) const DECODED_ELEMENT_BYTES: usize = 160;
 /// The allowance of a run without a permit. That much work takes about a millisecond.
 const FREE_BYTES: usize = 1024 * 1024;
 const PERMIT_BYTES_MIN: usize = 8 * 1024 * 1024;
+/// The steps that all scripts of an inline run may take, which is about a millisecond of work. A step is an
+/// iteration of a loop, a call or a return.
+pub(crate) const INLINE_STEPS_MAX: u64 = 32 * 1024;
 
 /// Counts the memory of one run. The default has no limits.
 #[derive(Clone)]
@@ -32,6 +37,8 @@ pub(crate) struct Meter {
     earlier_bytes: usize,
     /// Shared with the run's thread, which goes on if the client disconnects.
     permits: Option<Arc<[Permit]>>,
+    /// The steps that are left, if the run is inline. At 0, the run is void.
+    inline_steps: Option<u64>,
 }
 
 impl Default for Meter {
@@ -42,6 +49,7 @@ impl Default for Meter {
             command_bytes: 0,
             earlier_bytes: 0,
             permits: None,
+            inline_steps: None,
         }
     }
 }
@@ -98,6 +106,25 @@ impl Meter {
 
     pub fn has_permit(&self) -> bool {
         self.permits.is_some()
+    }
+
+    /// Begins an inline run. A script that turns out to be long then fails with [`Stop::Missing`].
+    pub fn begin_inline(&mut self) {
+        self.inline_steps = Some(INLINE_STEPS_MAX);
+    }
+
+    /// Ends an inline run. Returns whether it is void, and must be repeated on a blocking thread.
+    pub fn end_inline(&mut self) -> bool {
+        self.inline_steps.take() == Some(0)
+    }
+
+    /// Returns the steps that scripts may still take, if the run is inline.
+    pub fn inline_steps(&self) -> Option<u64> {
+        self.inline_steps
+    }
+
+    pub fn charge_steps(&mut self, steps: u64) {
+        self.inline_steps = self.inline_steps.map(|left| left.saturating_sub(steps));
     }
 
     pub fn begin_command(&mut self) {

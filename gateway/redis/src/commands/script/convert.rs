@@ -54,7 +54,9 @@ impl<'a> Reader<'a> {
     fn text(&mut self, value: &LuaValue) -> mlua::Result<Bytes> {
         Ok(match value {
             LuaValue::String(text) => self.copy(&text.as_bytes())?,
-            LuaValue::Integer(integer) => integer.to_string().into(),
+            LuaValue::Integer(integer) => {
+                Bytes::copy_from_slice(itoa::Buffer::new().format(*integer).as_bytes())
+            }
             // The addition turns -0 into 0.
             LuaValue::Number(number) => format_double(number + 0.0).into(),
             other => other.to_string()?.into(),

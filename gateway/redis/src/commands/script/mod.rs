@@ -9,7 +9,8 @@
 //! * [`source`] limits a script's size and compiles it. Bytecode from a client is never loaded.
 //! * `lua/sandbox.luau` builds the globals. They are read-only, so a run leaves nothing for the next one, and
 //!   all users can share the same few [`Vm`]s.
-//! * [`control`] ends a run that exceeds its time or memory, in a way that `pcall` cannot catch.
+//! * [`control`] ends a run that exceeds its time or memory, in a way that `pcall` cannot catch. The
+//!   [`watchdog`] decides when it checks that.
 //! * [`convert`] limits what is copied out of a VM.
 //! * [`cache`] limits the scripts that a node remembers. It is not replicated: a client that gets `NOSCRIPT`
 //!   sends its script again.
@@ -19,16 +20,18 @@ mod commands;
 mod control;
 mod convert;
 mod dialect;
+mod json;
 mod msgpack;
 mod number;
 mod source;
 #[cfg(test)]
 mod tests;
 mod vm;
+mod watchdog;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,6 +41,7 @@ use flotilla_gateway::Error;
 use flotilla_resources::memory::Share;
 use flotilla_resources::resource::Resource;
 use flotilla_server::auth::Caller;
+use flotilla_server::quota::SCRIPT_THREADS;
 use flotilla_types::shares::{Account, UNMETERED};
 use parking_lot::Mutex;
 
@@ -46,10 +50,16 @@ pub(crate) use self::commands::COMMANDS;
 use self::control::{Control, RUN_TIME_MAX, killed};
 use self::source::{Sha, Source, Writes};
 use self::vm::Vm;
+use self::watchdog::Watchdog;
 use super::table::{Flags, Request, Script};
+use crate::overlay::working_memory::INLINE_STEPS_MAX;
 use crate::overlay::{Overlay, Stop};
 use crate::resp::error;
 use crate::resp::value::Value;
+
+/// What a script may allocate in an inline run, and what it may copy at once. Nothing interrupts an
+/// instruction or a call such as `string.rep`, so this bounds their time.
+const INLINE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// A node's cached scripts and VMs. Cheap to clone.
 #[derive(Clone)]
@@ -57,10 +67,9 @@ pub(crate) struct Scripts(Arc<Inner>);
 
 struct Inner {
     cache: Mutex<Cache>,
-    /// The VMs that run no script. There are at most as many VMs as the executor has threads for scripts.
+    /// The VMs that run no script, of which there are at most [`SCRIPT_THREADS`].
     idle: Mutex<Vec<Vm>>,
-    /// Those of all VMs, for `SCRIPT KILL`.
-    controls: Mutex<Vec<Weak<Control>>>,
+    watchdog: Arc<Watchdog>,
     /// Lets one `SCRIPT LOAD` compile at a time.
     loads: Resource,
     random: Arc<dyn Random>,
@@ -88,7 +97,7 @@ impl Scripts {
         Self(Arc::new(Inner {
             cache: Mutex::default(),
             idle: Mutex::default(),
-            controls: Mutex::default(),
+            watchdog: Arc::default(),
             loads: Resource::new(1),
             random: Arc::clone(&env.random),
             memory: env.memory.pool(Share::Scripts).clone(),
@@ -182,17 +191,19 @@ impl Scripts {
         if let Some(vm) = self.0.idle.lock().pop() {
             return Ok(vm);
         }
-        let vm = Vm::new().map_err(|error| vm::failure(&error, &Control::default()))?;
-        let mut controls = self.0.controls.lock();
-        controls.retain(|control| control.strong_count() > 0);
-        controls.push(Arc::downgrade(&vm.control));
-        Ok(vm)
+        Vm::new().map_err(|error| vm::failure(&error, &Control::default()))
+    }
+
+    fn keep_vm(&self, vm: Vm) {
+        let mut idle = self.0.idle.lock();
+        if idle.len() < SCRIPT_THREADS && vm.is_reusable(self.0.memory.capacity()) {
+            idle.push(vm);
+        }
     }
 
     /// Stops the long-running scripts that `caller` may stop. Returns whether there were any.
     pub fn kill(&self, caller: &Caller) -> bool {
-        let controls = self.0.controls.lock();
-        controls.iter().filter_map(Weak::upgrade).filter(|control| control.kill(caller)).count() > 0
+        self.0.watchdog.kill(caller)
     }
 }
 
@@ -219,22 +230,39 @@ impl Script for Eval {
         if self.is_killed.load(Ordering::Relaxed) {
             return Err(Stop::Abort(killed()));
         }
+        let steps_left = overlay.meter.inline_steps();
+        if steps_left.is_some_and(|left| left == 0 || !self.source.is_compiled()) {
+            return Err(leave_inline(overlay));
+        }
         let bytecode = self.scripts.compile(&self.source)?;
+        let mut limits = overlay.limits;
+        if steps_left.is_some() {
+            limits.script_bytes = limits.script_bytes.min(INLINE_BYTES_MAX);
+            limits.copied_bytes = limits.copied_bytes.min(INLINE_BYTES_MAX);
+        }
         // The permit of a large request includes its VM.
-        let bytes = if overlay.limits.is_large { 0 } else { overlay.limits.script_bytes };
+        let bytes = if limits.is_large { 0 } else { limits.script_bytes };
         let _memory = self.scripts.0.memory.force_acquire(UNMETERED, bytes);
         let mut vm = self.scripts.take_vm()?;
-        let result = vm.run(self, bytecode, overlay);
-        if vm.is_reusable(self.scripts.0.memory.capacity()) {
-            self.scripts.0.idle.lock().push(vm);
-        }
+        let (result, steps) = vm.run(self, bytecode, overlay, limits);
+        self.scripts.keep_vm(vm);
         if matches!(&result, Err(Stop::Abort(reply)) if *reply == killed()) {
             self.is_killed.store(true, Ordering::Relaxed);
         }
+        // Only a run within the real limits can tell whether the script exceeds them.
+        if steps_left.is_some_and(|left| steps >= left || matches!(result, Err(Stop::Exceeded(_)))) {
+            return Err(leave_inline(overlay));
+        }
+        overlay.meter.charge_steps(steps);
+        self.source.expected_steps.store(steps, Ordering::Relaxed);
         if !overlay.has_missing_keys() {
             self.source.has_run.store(true, Ordering::Relaxed);
         }
         result
+    }
+
+    fn expected_steps(&self) -> u64 {
+        self.source.expected_steps.load(Ordering::Relaxed)
     }
 
     fn undeclared_writer(&self) -> Option<[u8; 20]> {
@@ -250,6 +278,12 @@ impl Script for Eval {
     fn text(&self) -> Bytes {
         self.source.text.clone()
     }
+}
+
+/// Makes an inline run void, so that it is repeated on a blocking thread.
+fn leave_inline(overlay: &mut Overlay) -> Stop {
+    overlay.meter.charge_steps(INLINE_STEPS_MAX);
+    Stop::Missing
 }
 
 impl Eval {

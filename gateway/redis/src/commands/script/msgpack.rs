@@ -9,8 +9,6 @@ use super::control::{Control, exceeded};
 const PACK_DEPTH_MAX: usize = 16;
 /// Bounds the stack of the thread.
 const UNPACK_DEPTH_MAX: usize = 200;
-/// The number of values that are unpacked between two checks of the time.
-const VALUES_PER_CHECK: usize = 64;
 
 /// Encodes the first `count` elements of `values`.
 pub(super) fn pack(control: &Control, values: &Table, count: usize) -> mlua::Result<Vec<u8>> {
@@ -28,7 +26,7 @@ pub(super) fn unpack(
     limit: usize,
     values: &Table,
 ) -> mlua::Result<(usize, usize, Option<String>)> {
-    let mut decoder = Decoder { lua, control, input, values: 0 };
+    let mut decoder = Decoder { lua, control, input };
     let mut count = 0;
     while count < limit && !decoder.input.is_empty() {
         count += 1;
@@ -109,7 +107,6 @@ struct Decoder<'a> {
     lua: &'a Lua,
     control: &'a Control,
     input: &'a [u8],
-    values: usize,
 }
 
 /// Returns the error for a failed read. Its marker was checked, so the input has ended.
@@ -128,10 +125,7 @@ impl<'a> Decoder<'a> {
     }
 
     fn value(&mut self, depth: usize) -> mlua::Result<Value> {
-        self.values += 1;
-        if self.values.is_multiple_of(VALUES_PER_CHECK) {
-            self.control.check()?;
-        }
+        self.control.check()?;
         match Marker::from_u8(*self.input.first().ok_or_else(missing_bytes)?) {
             Marker::Null => self.read(decode::read_nil).map(|()| Value::Nil),
             Marker::False | Marker::True => self.read(decode::read_bool).map(Value::Boolean),

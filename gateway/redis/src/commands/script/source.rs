@@ -1,13 +1,14 @@
 //! [`Source`]: a script's text, its shebang line and its bytecode.
 
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread;
 
 use bytes::Bytes;
 use mlua::chunk::Compiler;
 
 use super::dialect::{may_use_receivers, names_publish, translate};
+use crate::overlay::working_memory::INLINE_STEPS_MAX;
 use crate::resp::value::Value;
 
 /// The size of the largest script. It also bounds the compiler's time and memory.
@@ -50,6 +51,8 @@ pub(super) struct Source {
     pub has_run: AtomicBool,
     /// Whether any run has written a key that its call did not declare.
     pub has_undeclared_writes: AtomicBool,
+    /// See [`Script::expected_steps`](crate::commands::table::Script::expected_steps).
+    pub expected_steps: AtomicU64,
     /// The length of the shebang line without its line break, so that line numbers stay the same.
     shebang_bytes: usize,
     may_use_receivers: OnceLock<bool>,
@@ -84,6 +87,7 @@ impl Source {
             names_publish: names_publish(text),
             has_run: AtomicBool::new(false),
             has_undeclared_writes: AtomicBool::new(false),
+            expected_steps: AtomicU64::new(INLINE_STEPS_MAX),
             shebang_bytes,
             may_use_receivers: OnceLock::new(),
             bytecode: OnceLock::new(),
@@ -93,6 +97,11 @@ impl Source {
     /// Returns false if the script is certain to discard every reply to `PUBLISH`.
     pub fn may_use_receivers(&self) -> bool {
         *self.may_use_receivers.get_or_init(|| may_use_receivers(&self.text[self.shebang_bytes..]))
+    }
+
+    /// Returns whether [`Self::bytecode`] would return at once.
+    pub fn is_compiled(&self) -> bool {
+        self.bytecode.get().is_some()
     }
 
     /// Returns the script's bytecode, or the reply that says why it does not compile. The first call blocks.

@@ -93,7 +93,7 @@ fn no_script_escapes_the_time_limit() {
         "return ('a'):rep(2^20):gsub('.-b', '')",
         "local t = {} for i = 1, 60 do t = {t, t} end return cjson.encode(t)",
         "local t = {} for i = 1, 15 do t = {t, t, t, t, t, t, t, t} end return cmsgpack.pack(t)",
-        "cjson.encode_sparse_array(false, 0) return cjson.encode({[2^40] = 1})",
+        "cjson.encode_sparse_array(false, 0) return cjson.encode({[2^30] = 1})",
     ];
     let expected = "aborted: ERR the script exceeded the time limit of 20ms";
     check(Duration::from_millis(20), &texts.map(|text| (text, expected)));
@@ -117,6 +117,81 @@ fn script_without_loops_or_calls_is_stopped_before_its_end() {
         );
         assert!(started.elapsed() < Duration::from_secs(60), "{statement}");
     }
+}
+
+/// Runs `text` inline. Returns its result, unless the run is void.
+fn run_inline(scripts: &Scripts, text: &str) -> Option<Result<Value, Stop>> {
+    let eval = scripts.eval(&["eval", text, "0"].map(|arg| Bytes::from(arg.to_owned())));
+    let mut overlay = Overlay::new(1);
+    overlay.begin_batch(&Caller::unrestricted());
+    overlay.meter.begin_inline();
+    let result = eval.run(&mut overlay);
+    (!overlay.meter.end_inline()).then_some(result)
+}
+
+fn compile(scripts: &Scripts, text: &str) {
+    scripts.compile(&scripts.add(text.as_bytes(), Origin::Load, UNMETERED).unwrap()).unwrap();
+}
+
+/// Runs `test` in a simulated process, where only counts decide whether a run may stay inline.
+async fn simulated(test: impl FnOnce() + Send + 'static) {
+    Process::simulated().spawn(async { test() }).await.unwrap();
+}
+
+#[tokio::test]
+async fn only_short_scripts_run_inline() {
+    simulated(|| {
+        let scripts = scripts();
+        let short = "local n = 0 for i = 1, 100 do n = n + #redis.call('ping').ok end return n";
+        assert!(run_inline(&scripts, short).is_none(), "it is not compiled yet");
+        compile(&scripts, short);
+        assert!(matches!(run_inline(&scripts, short), Some(Ok(Value::Integer(400)))));
+        for long in [
+            "while true do pcall(function() while true do end end) end",
+            "pcall(string.rep, 'a', 2^23) return 1",
+            "local s, t = ('a'):rep(2^19), {} for i = 1, 8 do t[i] = s end return t",
+            "pcall(string.find, ('a'):rep(2^16), ('a'):rep(2^10) .. 'b', 1, true) return 1",
+            "return ('a'):rep(200):find(('a*'):rep(20) .. 'b')",
+            "pcall(cjson.decode, '[' .. ('1,'):rep(5e4) .. '1]') return 1",
+            "local t = {} for i = 1, 60 do t = {t, t} end pcall(cjson.encode, t) return 1",
+        ] {
+            compile(&scripts, long);
+            assert!(run_inline(&scripts, long).is_none(), "{long}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn scripts_share_the_steps_of_an_inline_run_and_predict_their_own() {
+    simulated(|| {
+        let scripts = scripts();
+        let eval = |count: u64| {
+            let args = ["eval", "for i = 1, ARGV[1] do end", "0", &count.to_string()];
+            scripts.eval(&args.map(|arg| Bytes::from(arg.to_owned())))
+        };
+        let [short, long] = [INLINE_STEPS_MAX / 3 * 2, 2 * INLINE_STEPS_MAX].map(eval);
+        let mut overlay = Overlay::new(1);
+        assert_eq!(short.expected_steps(), INLINE_STEPS_MAX);
+        short.run(&mut overlay).unwrap();
+        assert!((INLINE_STEPS_MAX / 2..INLINE_STEPS_MAX).contains(&short.expected_steps()));
+        overlay.meter.begin_inline();
+        short.run(&mut overlay).unwrap();
+        assert!(matches!(short.run(&mut overlay), Err(Stop::Missing)) && overlay.meter.end_inline());
+        long.run(&mut overlay).unwrap();
+        assert_eq!(short.expected_steps(), INLINE_STEPS_MAX);
+    })
+    .await;
+}
+
+#[test]
+fn script_with_few_slow_instructions_leaves_an_inline_run() {
+    let scripts = scripts();
+    // To its end, this would take seconds.
+    let text =
+        format!("local a, x = ('0'):rep(2^19) {} redis.call('set', 'k', 1)", "x = a + 0 ".repeat(12_000));
+    compile(&scripts, &text);
+    assert!(run_inline(&scripts, &text).is_none());
 }
 
 #[test]
@@ -163,6 +238,8 @@ fn no_script_escapes_the_memory_limits() {
                 memory,
             ),
             (&format!("{shared} return table.concat(t)"), memory),
+            (&format!("{shared} pcall(cjson.encode, t)"), memory),
+            ("pcall(cjson.decode, '[' .. ('[],'):rep(2e6) .. '1]')", memory),
             (&format!("{shared} return t"), reply),
             ("local t = {1, 1, 1, 1} for i = 1, 50 do t = {t, t, t, t, t, t, t, t} end return t", reply),
             (&format!("{shared} redis.pcall('mset', unpack(t))"), "the limit of 16 MiB for a command"),
@@ -193,6 +270,13 @@ fn recursion_does_not_overflow_the_native_stack() {
             (&nested("table.sort({1, 2}, f)"), "stack overflow"),
             (&nested("tostring(setmetatable({}, {__tostring = f}))"), "stack overflow"),
             ("cjson.decode_max_depth(1e9) return cjson.decode(('['):rep(1e5))", "stack overflow"),
+            // The deepest JSON, on top of the deepest calls.
+            (
+                "cjson.decode_max_depth(1e9) cjson.encode_max_depth(1e9) local t = {} t.t = t \
+                 local function f() pcall(cjson.decode, ('{\"a\":'):rep(3000)) pcall(cjson.encode, t) \
+                 string.gsub('a', 'a', f) end f()",
+                "stack overflow",
+            ),
             ("return cmsgpack.unpack(('\\145'):rep(1e5))", "stack overflow"),
             (&format!("return {}", "(".repeat(100_000)), "Error compiling script"),
             (&format!("return {}", "{".repeat(100_000)), "Error compiling script"),

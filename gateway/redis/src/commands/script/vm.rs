@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use flotilla_server::quota::SCRIPT_THREADS;
 use mlua::chunk::ChunkMode;
-use mlua::{
-    Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value as LuaValue, VmState, ffi,
-};
+use mlua::{Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value as LuaValue};
 
-use super::Eval;
 use super::control::Control;
 use super::convert::{Reader, Writer};
-use super::msgpack;
 use super::source::{Sha, sha};
+use super::watchdog::Hooks;
+use super::{Eval, INLINE_BYTES_MAX, json, msgpack};
+use crate::overlay::limits::Limits;
+use crate::overlay::working_memory::INLINE_STEPS_MAX;
 use crate::overlay::{Overlay, Stop};
 use crate::resp::value::{Protocol, Value};
 
@@ -22,10 +22,8 @@ use crate::resp::value::{Protocol, Value};
 const IDLE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The bytes of a message that `redis.log` writes.
 const LOG_BYTES_MAX: usize = 1024;
-/// The most instructions between two interrupts. One on huge strings takes tens of milliseconds.
-const INSTRUCTIONS_PER_INTERRUPT: u8 = 32;
 
-/// The libraries that `sandbox.luau` loads. They are written in Lua so that the limits apply to them.
+/// The libraries that `sandbox.luau` loads. Their work in Rust checks the limits by itself.
 const LIBRARIES: [(&str, &str); 5] = [
     ("bit", include_str!("lua/bit.luau")),
     ("cjson", include_str!("lua/cjson.luau")),
@@ -40,7 +38,8 @@ type Outcome = (bool, LuaValue, Option<i64>, bool);
 
 /// A VM with the sandbox loaded.
 pub(super) struct Vm {
-    pub control: Arc<Control>,
+    control: Arc<Control>,
+    hooks: Arc<Hooks>,
     /// The read-only globals of all scripts.
     globals: Table,
     /// The function `run` of `sandbox.luau`.
@@ -64,10 +63,8 @@ impl Vm {
         })?;
         let sandbox = lua.load(include_str!("lua/sandbox.luau")).set_name("=sandbox");
         let (globals, runner) = sandbox.call((native_functions(&lua, &control)?, load_library))?;
-        let interrupt = Arc::clone(&control);
-        lua.set_interrupt(move |_| interrupt.check().map(|()| VmState::Continue));
-        interrupt_between_instructions(&lua)?;
-        Ok(Self { control, globals, runner, loaded: HashMap::new(), lua })
+        let hooks = Hooks::install(&lua, &control)?;
+        Ok(Self { control, hooks, globals, runner, loaded: HashMap::new(), lua })
     }
 
     /// Returns whether the VM is small enough to be kept for another run, if all VMs have `share_bytes`.
@@ -75,16 +72,30 @@ impl Vm {
         self.lua.used_memory() <= IDLE_BYTES_MAX.min(share_bytes / 4 / SCRIPT_THREADS)
     }
 
-    /// Runs `eval`, whose script compiles to `bytecode`, within its limits.
-    pub fn run(&mut self, eval: &Eval, bytecode: &[u8], overlay: &mut Overlay) -> Result<Value, Stop> {
-        let script = self.load(eval.source.sha, bytecode).map_err(|error| failure(&error, &self.control))?;
-        self.control.begin(eval.caller.clone(), eval.seed, eval.time_max, overlay.limits);
+    /// Runs `eval`, whose script compiles to `bytecode`, within `limits`. Also returns the
+    /// [steps](Control::end) of the run.
+    pub fn run(
+        &mut self,
+        eval: &Eval,
+        bytecode: &[u8],
+        overlay: &mut Overlay,
+        limits: Limits,
+    ) -> (Result<Value, Stop>, u64) {
+        let used_bytes = self.lua.used_memory();
+        let script = self.load(eval.source.sha, bytecode);
+        let inline_steps = overlay.meter.inline_steps();
+        self.control.begin(eval.caller.clone(), eval.seed, eval.time_max, limits, inline_steps);
         if overlay.has_missing_keys() {
             self.control.speculate();
         }
-        let reply = self.call(script, eval, overlay).and_then(|outcome| self.reply(outcome, eval));
+        let reply = script.and_then(|script| {
+            let _watch = eval.scripts.0.watchdog.watch(&self.hooks)?;
+            self.reply(self.call(script, eval, overlay, limits.script_bytes)?, eval)
+        });
         let reply = reply.map_err(|error| failure(&error, &self.control));
-        self.control.end().map_or(reply, Err)
+        let (stop, steps) = self.control.end();
+        let is_large = self.lua.used_memory() > used_bytes + INLINE_BYTES_MAX;
+        (stop.map_or(reply, Err), if is_large { INLINE_STEPS_MAX } else { steps })
     }
 
     fn load(&mut self, sha: Sha, bytecode: &[u8]) -> mlua::Result<Function> {
@@ -97,13 +108,18 @@ impl Vm {
         Ok(script)
     }
 
-    fn call(&self, script: Function, eval: &Eval, overlay: &mut Overlay) -> mlua::Result<Outcome> {
+    fn call(
+        &self,
+        script: Function,
+        eval: &Eval,
+        overlay: &mut Overlay,
+        bytes_max: usize,
+    ) -> mlua::Result<Outcome> {
         let lua = &self.lua;
         let control = &*self.control;
         let writer = Writer { lua, control };
         let arguments = |list: &Table, count: usize| Reader::new(control, "a command").arguments(list, count);
         let database = Cell::new(overlay.database());
-        let bytes_max = overlay.limits.script_bytes;
         lua.scope(|scope| {
             let call = scope.create_function_mut(|_, (list, count, version): (Table, usize, u8)| {
                 let reply = match arguments(&list, count)? {
@@ -144,38 +160,6 @@ impl Vm {
     }
 }
 
-/// Makes the VM call its interrupt after every few instructions. By itself it does so only in loops and
-/// calls, and a script without either can compare or concatenate huge strings for minutes.
-#[allow(unsafe_code, reason = "mlua has no instruction hook for Luau")]
-fn interrupt_between_instructions(lua: &Lua) -> mlua::Result<()> {
-    thread_local! {
-        static INSTRUCTIONS: Cell<u8> = const { Cell::new(0) };
-    }
-    unsafe extern "C-unwind" fn step(state: *mut ffi::lua_State, _: *mut ffi::lua_Debug) {
-        /// The argument of an interrupt that does not come from the garbage collector.
-        const NOT_COLLECTING: std::ffi::c_int = -1;
-        INSTRUCTIONS.set((INSTRUCTIONS.get() + 1) % INSTRUCTIONS_PER_INTERRUPT);
-        if INSTRUCTIONS.get() != 0 {
-            return;
-        }
-        // SAFETY: Luau passes its running thread, with the position saved as for an interrupt. It lets this
-        // hook raise an error, and this frame has nothing to drop.
-        unsafe {
-            if let Some(interrupt) = (*ffi::lua_callbacks(state)).interrupt {
-                interrupt(state, NOT_COLLECTING);
-            }
-        }
-    }
-    // SAFETY: the closure only sets two fields of the VM, which `exec_raw` has locked. Scripts run on this
-    // Lua thread, and their coroutines inherit its setting.
-    unsafe {
-        lua.exec_raw((), |state| {
-            (*ffi::lua_callbacks(state)).debugstep = Some(step);
-            ffi::lua_singlestep(state, 1);
-        })
-    }
-}
-
 fn protocol(is_resp3: bool) -> Protocol {
     if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }
 }
@@ -186,6 +170,15 @@ pub(super) fn failure(error: &mlua::Error, control: &Control) -> Stop {
         mlua::Error::MemoryError(_) => control.out_of_memory(),
         mlua::Error::CallbackError { cause, .. } => failure(cause, control),
         _ => Stop::Abort(Value::error(format!("ERR the script failed, and nothing was written: {error}"))),
+    }
+}
+
+/// Returns a value, or else the message of an error that the script may catch. If the run was stopped
+/// instead, the next interrupt ends it.
+fn with_problem(result: mlua::Result<LuaValue>) -> mlua::Result<(LuaValue, Option<String>)> {
+    match result {
+        Err(mlua::Error::RuntimeError(problem)) => Ok((LuaValue::Nil, Some(problem))),
+        value => Ok((value?, None)),
     }
 }
 
@@ -219,7 +212,18 @@ fn native_functions(lua: &Lua, control: &Arc<Control>) -> mlua::Result<Table> {
             let input = data.get(offset as usize..).unwrap_or_default();
             msgpack::unpack(lua, &unpacker, input, limit as usize, &values)
         })?;
+    let [encoder, decoder, searcher] = [control; 3].map(Arc::clone);
+    let encode_json = lua.create_function(move |lua, (settings, value): (Table, LuaValue)| {
+        with_problem(json::encode(lua, &encoder, &settings, &value))
+    })?;
+    let decode_json = lua.create_function(move |lua, (settings, text): (Table, LuaString)| {
+        with_problem(json::decode(lua, &decoder, &settings, &text))
+    })?;
+    let begin_long_work = lua.create_function(move |_, ()| searcher.begin_long_work())?;
     let functions = [
+        ("encode_json", encode_json),
+        ("decode_json", decode_json),
+        ("begin_long_work", begin_long_work),
         ("pack", pack),
         ("unpack", unpack),
         ("out_of_memory", stop),

@@ -12,6 +12,8 @@ assert(tostring(0.1 + 0.2) == "0.3", "this build does not print numbers as Redis
 -- The most that the lengths of a text and a pattern may multiply to. A search takes up to that many steps
 -- between two interrupts.
 local SEARCH_STEPS_MAX = 2 ^ 30
+-- A longer search needs a blocking thread.
+local INLINE_SEARCH_STEPS_MAX = 2 ^ 21
 
 local function pick(library, names)
     local picked = {}
@@ -123,8 +125,11 @@ for name, slice in pairs(pick(string, "byte sub")) do
 end
 for name, search in pairs(pick(string, "find gmatch gsub match")) do
     globals.string[name] = function(text, pattern, ...)
-        if type(text) == "string" and type(pattern) == "string" and #text * #pattern > SEARCH_STEPS_MAX then
+        local steps = type(text) == "string" and type(pattern) == "string" and #text * #pattern or 0
+        if steps > SEARCH_STEPS_MAX then
             fail("the lengths of a text and a pattern may multiply to at most %d", SEARCH_STEPS_MAX)
+        elseif steps > INLINE_SEARCH_STEPS_MAX then
+            native.begin_long_work()
         end
         local start, is_plain = ...
         -- Lua 5.1 has no class %g, and reads it as the letter.
@@ -201,7 +206,7 @@ end
 
 local reset_cjson, changed_cjson_format, reset_redis, protocol
 globals.bit = load_library("bit")
-globals.cjson, reset_cjson, changed_cjson_format = load_library("cjson", fail, native.null)
+globals.cjson, reset_cjson, changed_cjson_format = load_library("cjson", fail, native)
 globals.cmsgpack = load_library("cmsgpack", fail, native)
 globals.struct = load_library("struct", fail)
 globals.redis, reset_redis, protocol = load_library("redis", native)
