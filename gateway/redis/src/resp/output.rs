@@ -1,7 +1,6 @@
 //! [`Output`]: encodes replies in RESP2 or RESP3, and holds them until the socket takes them.
 
 use std::collections::VecDeque;
-use std::fmt::Write;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -62,39 +61,41 @@ impl Output {
         match (value, protocol) {
             (Value::Simple(text), _) => self.line(b'+', &text),
             (Value::Error(text), _) => self.line(b'-', &text),
-            (Value::Integer(integer), _) => self.header(':', integer),
+            (Value::Integer(integer), _) => self.header(b':', integer),
             (Value::Null | Value::NullArray, Protocol::Resp3) => self.line(b'_', b""),
             (Value::Null, Protocol::Resp2) => self.line(b'$', b"-1"),
             (Value::NullArray, Protocol::Resp2) => self.line(b'*', b"-1"),
             (Value::Boolean(is_true), Protocol::Resp3) => self.line(b'#', if is_true { b"t" } else { b"f" }),
-            (Value::Boolean(is_true), Protocol::Resp2) => self.header(':', u8::from(is_true)),
+            (Value::Boolean(is_true), Protocol::Resp2) => self.header(b':', u8::from(is_true)),
             (Value::Double(number), Protocol::Resp3) => self.line(b',', format_double(number).as_bytes()),
             (Value::Double(number), Protocol::Resp2) => {
-                self.string('$', b"", format_double(number).as_bytes())
+                self.string(b'$', b"", format_double(number).as_bytes())
             }
             (Value::BigNumber(digits), Protocol::Resp3) => self.line(b'(', &digits),
             (Value::Verbatim { format: [a, b, c], text }, Protocol::Resp3) => {
-                self.string('=', &[a, b, c, b':'], &text);
+                self.string(b'=', &[a, b, c, b':'], &text);
             }
             (Value::Bulk(bytes) | Value::BigNumber(bytes) | Value::Verbatim { text: bytes, .. }, _) => {
-                self.string('$', b"", &bytes);
+                self.string(b'$', b"", &bytes);
             }
-            (Value::Set(values), Protocol::Resp3) => self.sequence('~', values, protocol),
+            (Value::Set(values), Protocol::Resp3) => self.sequence(b'~', values, protocol),
             (Value::Replies(values), _) => values.into_iter().for_each(|value| self.push(value, protocol)),
-            (Value::Push(values), Protocol::Resp3) => self.sequence('>', values, protocol),
+            (Value::Push(values), Protocol::Resp3) => self.sequence(b'>', values, protocol),
             (Value::Array(values) | Value::Set(values) | Value::Push(values), _) => {
-                self.sequence('*', values, protocol)
+                self.sequence(b'*', values, protocol)
             }
             (Value::NestedMap(pairs), Protocol::Resp2) | (Value::Pairs(pairs), Protocol::Resp3) => {
-                self.header('*', pairs.len());
+                self.header(b'*', pairs.len());
                 for (first, second) in pairs {
-                    self.push(Value::Array(vec![first, second]), protocol);
+                    self.header(b'*', 2_u8);
+                    self.push(first, protocol);
+                    self.push(second, protocol);
                 }
             }
             (Value::Map(entries) | Value::NestedMap(entries) | Value::Pairs(entries), _) => {
                 match protocol {
-                    Protocol::Resp2 => self.header('*', 2 * entries.len()),
-                    Protocol::Resp3 => self.header('%', entries.len()),
+                    Protocol::Resp2 => self.header(b'*', 2 * entries.len()),
+                    Protocol::Resp3 => self.header(b'%', entries.len()),
                 }
                 for (key, value) in entries {
                     self.push(key, protocol);
@@ -105,9 +106,10 @@ impl Output {
         self.complete_chunk_if_full();
     }
 
-    fn header(&mut self, kind: char, number: impl std::fmt::Display) {
-        // Writing to a `BytesMut` cannot fail.
-        let _ = write!(self.tail, "{kind}{number}\r\n");
+    fn header(&mut self, kind: u8, number: impl itoa::Integer) {
+        self.tail.extend_from_slice(&[kind]);
+        self.tail.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+        self.tail.extend_from_slice(b"\r\n");
     }
 
     // Errors quote their arguments. A line break in one would let the client's user forge the next reply.
@@ -117,17 +119,19 @@ impl Output {
         self.tail.put_slice(b"\r\n");
     }
 
-    fn string(&mut self, kind: char, prefix: &[u8], bytes: &[u8]) {
+    fn string(&mut self, kind: u8, prefix: &[u8], bytes: &[u8]) {
         self.header(kind, prefix.len() + bytes.len());
-        self.tail.put_slice(prefix);
+        if !prefix.is_empty() {
+            self.tail.extend_from_slice(prefix);
+        }
         for part in bytes.chunks(CHUNK_BYTES) {
-            self.tail.put_slice(part);
+            self.tail.extend_from_slice(part);
             self.complete_chunk_if_full();
         }
-        self.tail.put_slice(b"\r\n");
+        self.tail.extend_from_slice(b"\r\n");
     }
 
-    fn sequence(&mut self, kind: char, values: Vec<Value>, protocol: Protocol) {
+    fn sequence(&mut self, kind: u8, values: Vec<Value>, protocol: Protocol) {
         self.header(kind, values.len());
         values.into_iter().for_each(|value| self.push(value, protocol));
     }

@@ -119,8 +119,11 @@ pub fn format_double(number: f64) -> String {
     if number.is_nan() {
         return "nan".to_owned();
     }
-    if number.is_infinite() || number.fract() == 0.0 && number.abs() <= INTEGER_MAX {
-        return format!("{number:.0}");
+    if number.is_infinite() || number == 0.0 {
+        return number.to_string();
+    }
+    if number.fract() == 0.0 && number.abs() <= INTEGER_MAX {
+        return itoa::Buffer::new().format(number as i64).to_owned();
     }
     let scientific = format!("{number:e}");
     let Some((mantissa, Ok(exponent))) = scientific.split_once('e').map(|(m, e)| (m, e.parse::<i64>()))

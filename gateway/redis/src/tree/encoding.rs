@@ -23,6 +23,8 @@ const FORMAT: u8 = 1;
 pub(super) const FRAMING_BYTES: usize = 16;
 /// Numbers are limited to this many bits, so that arithmetic on those of a corrupt row cannot overflow.
 const VARINT_BITS: u32 = 56;
+/// The numbers below this take one byte. Most lengths do, and a scan of a leaf reads little else.
+const VARINT_ONE_BYTE_END: u8 = 0x80;
 /// Each level takes twice as many insertions as the one below, so no tree is this high.
 const HEIGHT_MAX: u8 = 64;
 /// More items than fit into a page.
@@ -214,7 +216,7 @@ fn take_child(row: &mut Bytes) -> Result<Item, Fault> {
 
 /// Appends `number`, which must be below 2^56.
 pub(crate) fn put_varint(row: &mut Vec<u8>, number: u64) {
-    encode_varint(number, row);
+    if number < u64::from(VARINT_ONE_BYTE_END) { row.push(number as u8) } else { encode_varint(number, row) }
 }
 
 /// Removes a number from the start of `row`.
@@ -231,8 +233,15 @@ fn put_string(row: &mut Vec<u8>, string: &[u8]) {
     row.extend_from_slice(string);
 }
 
+#[inline]
 fn take_slice<'a>(row: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = take_size(row).ok()?;
+    let length = match (*row).split_first()? {
+        (&length, rest) if length < VARINT_ONE_BYTE_END => {
+            *row = rest;
+            length.into()
+        }
+        _ => take_size(row).ok()?,
+    };
     let (string, rest) = row.split_at_checked(length)?;
     *row = rest;
     Some(string)

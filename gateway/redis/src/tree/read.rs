@@ -9,6 +9,9 @@ use super::encoding::Body;
 use super::node::{Content, Item, Node, Position};
 use super::{Entry, Fault, PageId, Pages, Tree};
 
+/// The most entries for which a read allocates before it knows that it has their pages.
+const RESERVED_ENTRIES_MAX: usize = 1024;
+
 impl Tree {
     /// Returns the value of `key`.
     pub fn get(&self, pages: &mut dyn Pages, key: &[u8]) -> Result<Option<Bytes>, Fault> {
@@ -49,7 +52,8 @@ impl Tree {
 
     /// Returns the entries with `ranks`, as far as they exist.
     pub fn entries(&self, pages: &mut dyn Pages, ranks: Range<usize>) -> Result<Vec<Entry>, Fault> {
-        let mut entries = Vec::new();
+        let count = ranks.end.min(self.len()).saturating_sub(ranks.start);
+        let mut entries = Vec::with_capacity(count.min(RESERVED_ENTRIES_MAX));
         self.read(pages, |reader| reader.collect(&self.root, &ranks, &mut entries))?;
         Ok(entries)
     }

@@ -74,7 +74,8 @@ impl Id {
     }
 
     pub fn text(self) -> Bytes {
-        format!("{}-{}", self.ms(), self.0 as u64).into()
+        let [mut ms, mut sequence] = [itoa::Buffer::new(); 2];
+        [ms.format(self.ms()), "-", sequence.format(self.0 as u64)].concat().into()
     }
 }
 

@@ -423,8 +423,9 @@ impl StreamEntry {
         let Some(mut bytes) = self.fields else {
             return Ok(Value::Array(vec![self.id.into(), Value::NullArray]));
         };
-        let mut fields = Vec::new();
-        for _ in 0..bytes.try_get_u32()? {
+        let count = bytes.try_get_u32()? as usize;
+        let mut fields = Vec::with_capacity(count.min(bytes.len() / size_of::<u32>()));
+        for _ in 0..count {
             let length = bytes.try_get_u32()? as usize;
             if length > bytes.len() {
                 return Err(corrupt());
