@@ -186,6 +186,9 @@ fn expire(overlay: &mut Overlay, args: &[Bytes], form: TimeForm) -> Result<Value
         return Err(Value::error("ERR GT and LT options at the same time are not compatible").into());
     }
     let new = Expiry::parse(&args[0], &args[2], form, overlay.now_ms())?;
+    if gt || lt {
+        overlay.observe_ttl();
+    }
     // A key without an expiry counts as expiring later than any other.
     let is_allowed = options.is_empty()
         || match overlay.expiry(key)?.map(|current| new.compare(current)) {
@@ -202,6 +205,7 @@ fn expire_direct(args: &[Bytes], form: TimeForm, now_ms: u64) -> Option<Direct> 
 
 fn ttl(overlay: &mut Overlay, args: &[Bytes], form: TimeForm) -> Result<Value, Stop> {
     let metadata = overlay.metadata(&args[1])?;
+    overlay.observe_ttl();
     if !form.is_relative() {
         overlay.make_expiries_absolute(&[overlay.stored_key(&args[1])])?;
     }

@@ -45,7 +45,10 @@ pub(crate) const COMMANDS: &[Command] = &[
     on_key("decrby", 3, Access::ReadWrite, |overlay, args| incr(overlay, args, Sign::Minus))
         .direct(|args, _| incr_direct(args, Sign::Minus)),
     on_key("incrbyfloat", 3, Access::ReadWrite, incrbyfloat),
-    Command::new("mget", -2, Handler::Data(mget)).flags(READ).keys(Keys::all(Access::Read)),
+    Command::new("mget", -2, Handler::Data(mget))
+        .flags(READ)
+        .keys(Keys::all(Access::Read))
+        .direct(mget_direct),
     Command::new("mset", -3, Handler::Data(mset)).flags(Flags::WRITE).keys(PAIRS).direct(mset_direct),
     Command::new("msetnx", -3, Handler::Data(msetnx)).flags(Flags::WRITE).keys(PAIRS),
 ];
@@ -342,6 +345,12 @@ fn mget(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
         .map(|key| overlay.get_if_string(key).map(Value::from))
         .collect::<Result<_, _>>()
         .map(Value::Array)
+}
+
+/// The store refuses it if a key is a collection, and [`mget`] then serves it.
+fn mget_direct(args: &[Bytes], _: u64) -> Option<Direct> {
+    let reply = |results: &[Reply]| Value::Array(results.chunks(1).map(first_value).collect());
+    Some(Direct { ops: args[1..].iter().map(get_op).collect(), reply })
 }
 
 /// Returns the keys and values of `MSET` or `MSETNX`.

@@ -193,12 +193,6 @@ impl Overlay {
         self.pages.held_bytes
     }
 
-    /// Returns the size of the collections whose metadata rows are loaded, with all their pages.
-    pub fn collection_bytes(&self) -> usize {
-        let roots = self.loaded.values().filter_map(|loaded| loaded.root.as_ref());
-        roots.map(|root| root.stored_bytes).fold(0, usize::saturating_add)
-    }
-
     /// Deletes the collections that the latest command has left empty.
     pub(super) fn delete_emptied(&mut self) -> Result<(), Stop> {
         for key in take(&mut self.emptied) {
