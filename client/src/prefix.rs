@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{self as kv, Code, Op, Reply};
 use flotilla_types::keys::{RESERVED_MESSAGE, is_reserved};
-use flotilla_types::{Bytes, ShardId, shard_of_key};
+use flotilla_types::{Bytes, GroupId, ShardConfig, shard_of_key};
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -25,8 +25,8 @@ impl Client {
     /// The same as [`Scan::next_page`].
     pub async fn count(&self, prefix: impl Into<Bytes>) -> Result<u64, ClientError> {
         let prefix = prefix.into();
-        if let Some(count) = self.count_ranges(vec![ScanRange::Prefix(prefix.clone())], 0).await? {
-            return Ok(count);
+        if let Some(counted) = self.count_ranges(vec![ScanRange::Prefix(prefix.clone())], 0).await? {
+            return Ok(counted.keys);
         }
         let mut scan = self.scan_keys(prefix);
         let mut count = 0;
@@ -63,8 +63,7 @@ impl Client {
                 Err(error) => break error,
             };
             let is_too_large = |error: &ClientError| error.kind() == ErrorKind::Refused(Code::TooLarge);
-            let shards = self.registry().shards;
-            let errors = deletion.delete(keys, shards, |op| self.execute(op), is_too_large).await;
+            let errors = deletion.delete(keys, &self.config(), |op| self.execute(op), is_too_large).await;
             if let Some(error) = errors.into_iter().max_by_key(ClientError::is_indeterminate) {
                 break error;
             }
@@ -108,21 +107,22 @@ impl PrefixDeletion {
         Ok(Self { deleted: 0 })
     }
 
-    /// Deletes up to 1,000 `keys` with one transaction for each shard, which needs no two-phase commit.
+    /// Deletes up to 1,000 `keys` with one transaction for each group, which needs no two-phase commit.
     /// After a failure it waits for the writes in flight, starts no others, and returns all of their errors.
     pub async fn delete<E, F: Future<Output = Result<Reply, E>>>(
         &mut self,
         keys: Vec<Bytes>,
-        shards: u32,
+        config: &ShardConfig,
         execute: impl Fn(Op) -> F,
         is_too_large: fn(&E) -> bool,
     ) -> Vec<E> {
-        let mut by_shard: BTreeMap<ShardId, Vec<Op>> = BTreeMap::new();
+        let shards = (config.shards.len() as u32).max(1);
+        let mut by_group: BTreeMap<GroupId, Vec<Op>> = BTreeMap::new();
         for key in keys {
-            let batch = by_shard.entry(shard_of_key(&key, shards)).or_default();
+            let batch = by_group.entry(config.owner(shard_of_key(&key, shards))).or_default();
             batch.push(Op { kind: Some(Kind::Delete(kv::Delete { key })) });
         }
-        let mut pending: Vec<Vec<Op>> = by_shard.into_values().collect();
+        let mut pending: Vec<Vec<Op>> = by_group.into_values().collect();
         let mut errors = Vec::new();
         while errors.is_empty() && !pending.is_empty() {
             let batches = pending.split_off(pending.len().saturating_sub(CONCURRENT_DELETES_MAX));

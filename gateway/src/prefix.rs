@@ -2,7 +2,7 @@
 //! so a long one delays neither other requests nor a shutdown.
 
 use bytes::Bytes;
-use flotilla_client::{Op, PrefixDeletion};
+use flotilla_client::{Counted, Op, PrefixDeletion};
 use flotilla_proto::v1;
 use flotilla_server::auth::Permission;
 use flotilla_types::engine::prefix_end;
@@ -17,8 +17,9 @@ impl Gateway {
     /// # Errors
     /// The same as [`Gateway::scan_page`].
     pub async fn count(&self, call: &Call, request: v1::CountRequest) -> Result<v1::CountResponse, Error> {
-        if let Some(count) = Box::pin(self.count_prefixes(call, 0, vec![request.prefix.clone()], 0)).await? {
-            return Ok(v1::CountResponse { count });
+        if let Some(counted) = Box::pin(self.count_prefixes(call, 0, vec![request.prefix.clone()], 0)).await?
+        {
+            return Ok(v1::CountResponse { count: counted.keys });
         }
         let mut scan = self.scan_keys(call, request.prefix)?;
         let mut count = 0;
@@ -40,7 +41,7 @@ impl Gateway {
         database: u8,
         prefixes: Vec<Bytes>,
         exact_max: u32,
-    ) -> Result<Option<u64>, Error> {
+    ) -> Result<Option<Counted>, Error> {
         let mut ranges = Vec::new();
         for prefix in prefixes {
             let request = v1::ScanRequest { prefix, ..v1::ScanRequest::default() };
@@ -83,10 +84,10 @@ impl Gateway {
             let Some(page) = page else { return Ok(()) };
             let keys: Vec<Bytes> = page.entries.into_iter().map(|entry| entry.key).collect();
             let _memory = call.quota.acquire_memory(keys.iter().map(|key| size_of::<Op>() + key.len()).sum());
-            let shards = self.topology().registry.shards;
+            let config = self.topology().config;
             let execute = |op| self.send(call, op, String::new(), Memory::Required);
             let is_too_large = |error: &Error| error.reason == Reason::TooLarge;
-            let errors = deletion.delete(keys, shards, execute, is_too_large).await;
+            let errors = deletion.delete(keys, &config, execute, is_too_large).await;
             if let Some(error) = errors.into_iter().max_by_key(Error::is_outcome_unknown) {
                 return Err(error);
             }

@@ -1,16 +1,17 @@
 //! Scans whose memory does not depend on the size of the values.
 //!
 //! A scan merges all groups, so it holds the next rows of each one for as long as its reader takes. With
-//! large values that would be gigabytes. The leaders therefore leave out every value above
-//! [`SCANNED_VALUE_BYTES_MAX`], and the scan reads such a key with a get when it reaches it.
+//! large values that would be gigabytes. The leaders therefore leave out every value above 128 KiB, or less
+//! if the scan has many sources, and the scan reads such a key with a get when it reaches it.
 //!
 //! If the first response of a user's scan holds the whole range, the client validates it and includes the
 //! large values, so that it is of one instant.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use bytes::Bytes;
-use flotilla_client::{Code, Op, ScanOptions, ScanRange, ScannedKey, ValueType};
+use flotilla_client::{Code, Op, ScanOptions, ScanRange, ScannedKey, ShardPage, ValueType};
 use flotilla_proto::kv_v1::Get;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::v1;
@@ -26,7 +27,7 @@ use crate::call::{Call, WaitFor};
 use crate::error::Error;
 use crate::gateway::{Gateway, Size};
 
-/// The largest value that a leader includes in a page.
+/// The largest value that a leader includes in a page before cluster version 3.
 pub(crate) const SCANNED_VALUE_BYTES_MAX: usize = 4 * 1024;
 /// The maximum number of keys in one response.
 const PAGE_ROWS_MAX: usize = 1000;
@@ -120,6 +121,29 @@ impl Gateway {
         let mut scan = self.scan_database(call, database, request)?.validated();
         Ok(Box::pin(scan.next_page()).await?.unwrap_or_default())
     }
+
+    /// Reads up to `limit` stored keys with `prefix` from the first of `shards`, starting at the key `from`,
+    /// and then from some of the following ones. `shards` must not be empty.
+    ///
+    /// # Errors
+    /// The same as [`Gateway::scan_page`].
+    pub async fn keys_by_shard(
+        &self,
+        call: &Call,
+        prefix: &Bytes,
+        shards: Range<u32>,
+        from: &[u8],
+        limit: usize,
+    ) -> Result<ShardPage, Error> {
+        check_bounds([("prefix", prefix)])?;
+        call.caller.check_range(Permission::Read, prefix, &prefix_end(prefix))?;
+        let deadline = call.deadline();
+        let _in_flight = self.begin_on_keys(deadline).await?;
+        let _permit = call.scan_permit(WaitFor::PermitAndMemory, deadline).await?;
+        let client = self.client_for(call, Size::Large, deadline)?;
+        let limit = u32::try_from(limit).unwrap_or(u32::MAX);
+        Ok(client.keys_by_shard(&ScanRange::Prefix(prefix.clone()), shards, from, limit).await?)
+    }
 }
 
 impl Scan {
@@ -131,6 +155,11 @@ impl Scan {
     /// Returns the range of a scan that has not started, unless it is empty.
     pub(crate) fn range(&self) -> Option<ScanRange> {
         (!self.is_finished).then(|| ScanRange::Range { start: self.start.clone(), end: self.end.clone() })
+    }
+
+    /// Returns whether [`Self::next_page`] would return `None` without reading.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.is_finished
     }
 
     /// Restricts a scan that has not started to the keys of one shard.
@@ -187,6 +216,7 @@ impl Scan {
                 let keys_only = self.keys_only;
                 let range = ScanRange::Range { start: self.start.clone(), end: self.end.clone() };
                 let rows = client.scan(range, ScanOptions { page, keys_only, ..ScanOptions::default() });
+                let rows = rows.with_bounded_memory();
                 match self.shard {
                     Some(shard) => rows.in_shard(shard),
                     None if self.is_validated => rows.validated_up_to(self.remaining, SCAN_BYTES_MAX),
@@ -209,8 +239,11 @@ impl Scan {
             bytes += inline_bytes(row) + row.omitted_bytes;
             bytes <= SCAN_BYTES_MAX
         });
-        let rows = self.pending.iter().take(fitting.count().max(1));
-        let reads: Vec<_> = rows.map(|row| self.entry(row)).collect();
+        let count = fitting.count().max(1);
+        if self.pending.iter().take(count).all(|row| row.omitted_bytes == 0) {
+            return Ok(self.pending.drain(..count).map(|row| included_row(&self.call, row)).collect());
+        }
+        let reads: Vec<_> = self.pending.iter().take(count).map(|row| self.entry(row)).collect();
         let mut reads = stream::iter(reads).buffered(CONCURRENT_GETS_MAX);
         let mut entries = Vec::new();
         let mut taken = 0_usize;
@@ -230,14 +263,10 @@ impl Scan {
     }
 
     async fn entry(&self, row: &ScannedKey) -> Result<Option<v1::Entry>, Error> {
-        let key = row.key.clone();
         if row.omitted_bytes == 0 {
-            let value = row.found.value.clone();
-            let value =
-                if value.len() > SCANNED_VALUE_BYTES_MAX { self.call.quota.track(value) } else { value };
-            let collection = collection_name(row.found.value_type);
-            return Ok(Some(v1::Entry { key, value, version: row.found.version, collection }));
+            return Ok(Some(included_row(&self.call, row.clone()).entry));
         }
+        let key = row.key.clone();
         let deadline = self.call.deadline();
         self.call.wait_for_memory(row.omitted_bytes, deadline).await?;
         // The key may have become a collection since it was scanned.
@@ -248,6 +277,14 @@ impl Scan {
         let value = self.call.quota.track(reply.value.filter(|_| collection.is_empty()).unwrap_or_default());
         Ok(exists.then_some(v1::Entry { key, value, version: reply.version, collection }))
     }
+}
+
+/// Converts a row whose value the leader has included.
+fn included_row(call: &Call, ScannedKey { key, found, expires_at_ms, .. }: ScannedKey) -> Row {
+    let collection = collection_name(found.value_type);
+    let is_large = found.value.len() > SCANNED_VALUE_BYTES_MAX;
+    let value = if is_large { call.quota.track(found.value) } else { found.value };
+    Row { entry: v1::Entry { key, value, version: found.version, collection }, expires_at_ms }
 }
 
 /// Returns the field `collection` of an entry or an event.

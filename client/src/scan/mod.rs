@@ -12,6 +12,7 @@
 //!
 //! If the first page turns out to hold the whole range, [`validation`] makes sure that it is of one instant.
 
+mod fetch;
 mod validation;
 
 use std::cmp::Reverse;
@@ -19,9 +20,7 @@ use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::time::Duration;
 
 use flotilla_proto::cursor::ScanCursor;
-use flotilla_proto::kv_v1::{
-    Code, CommandRequest, Consistency, KeySet, ScanOutput, ScanRequest, ScanResponse, ScanValidation,
-};
+use flotilla_proto::kv_v1::{Code, Consistency, ListedShards, ScanRequest, ScanValidation};
 use flotilla_types::cluster_version::THIRD;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::DATABASES;
@@ -30,19 +29,18 @@ use flotilla_types::slot::shard_of_range;
 use flotilla_types::{Bytes, ShardId, shard_of_key};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use prost::Message;
 use tokio::time::Instant;
 
+use self::fetch::Fetched;
+pub(crate) use self::fetch::fetch_page;
+pub use self::fetch::{ShardPage, ShardPosition};
+pub use self::validation::Counted;
 use self::validation::Observed;
-use crate::attempt::{AttemptOutcome, classify_reply};
 use crate::client::Client;
-use crate::context::ClientContext;
 use crate::copies::{self, ShardCopy};
-use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
-use crate::failover::rpc_to_leader;
 use crate::retry::AttemptTarget;
-use crate::retry_loop::{RetryableRequest, call_with_retry, large_rpc};
+use crate::retry_loop::large_rpc;
 use crate::validate::{validate_bound, validate_key};
 use crate::values::VersionedValue;
 
@@ -52,11 +50,10 @@ const CONCURRENT_READS_MAX: usize = 32;
 const SOURCE_ROWS_MIN: usize = 16;
 /// The size at which a page is cut off. A page must fit in memory and arrive within one timeout.
 const PAGE_BYTES: usize = 16 * SCAN_BYTES_MAX;
-/// The most rows of a fetch on the command stream. A longer one is an RPC of its own, which adds
-/// little to its cost and keeps it from delaying the replies to other operations.
-const STREAMED_ROWS_MAX: u32 = 256;
-/// The timeout of one attempt to count the keys of a group, which may read 128 MiB from a slow disk.
-const COUNT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+/// The sizes above which a scan that [omits large values](Scan::with_bounded_memory) leaves one out, with
+/// many sources and with few. Large values make pages cover few shards, and so multiply the sources.
+const OMITTED_BYTES_MIN: usize = 4 * 1024;
+const OMITTED_BYTES_MAX: usize = 128 * 1024;
 
 /// How often a stale scan looks for a shard's best copy and fails to read it before it gives the shard up.
 const STALE_ATTEMPTS_MAX: u32 = 4;
@@ -155,6 +152,11 @@ pub struct Scan {
     observed: Observed,
     /// The most rows, and bytes of keys and values, of a first page that is validated.
     validated_max: (usize, usize),
+    /// The size at which a page is cut off.
+    page_bytes_max: usize,
+    omits_large_values: bool,
+    /// Whether the cluster has the requests of version 3.
+    is_third_version: bool,
 }
 
 /// Shards that are fetched with one request, and the rows fetched and not yet merged.
@@ -173,14 +175,15 @@ struct Source {
     failures: u32,
 }
 
-/// The gid of the group that served a fetch, and its response.
-type Fetched = (u64, ScanResponse);
-
 impl Scan {
     pub(crate) fn new(client: Client, range: ScanRange, options: ScanOptions) -> Self {
-        let is_validated = !options.stale && client.config().cluster_version >= THIRD;
+        let is_third_version = client.config().cluster_version >= THIRD;
+        let validation = ScanValidation { listed: ListedShards::IfNeeded.into(), ..Default::default() };
         Self {
-            validation: is_validated.then(ScanValidation::default),
+            validation: (is_third_version && !options.stale).then_some(validation),
+            page_bytes_max: PAGE_BYTES,
+            omits_large_values: false,
+            is_third_version,
             observed: Observed::default(),
             validated_max: (usize::MAX, usize::MAX),
             sources: Source::for_each_group(&client, &range, &Bytes::new()),
@@ -209,6 +212,12 @@ impl Scan {
     #[doc(hidden)]
     pub fn validated_up_to(self, rows: usize, bytes: usize) -> Self {
         Self { validated_max: (rows, bytes), ..self }
+    }
+
+    /// Makes it end a page once that exceeds 1 MiB, and leave out large values.
+    #[doc(hidden)]
+    pub fn with_bounded_memory(self) -> Self {
+        Self { page_bytes_max: SCAN_BYTES_MAX + 1, omits_large_values: true, ..self }
     }
 
     /// Restricts it to the keys of one shard, and skips the validation.
@@ -330,6 +339,7 @@ impl Scan {
             cursor = encoded.map_err(|error| ClientError::Invalid(error.to_string()))?;
         }
         self.client = self.client.pinned();
+        self.is_third_version = self.client.config().cluster_version >= THIRD;
         self.sources = Source::for_each_group(&self.client, &self.range, &cursor.into());
         self.heads.clear();
         Ok(())
@@ -346,7 +356,7 @@ impl Scan {
     }
 
     fn page_has_capacity(&self) -> bool {
-        self.page.len() < self.options.page.min(self.remaining) && self.page_bytes < PAGE_BYTES
+        self.page.len() < self.options.page.min(self.remaining) && self.page_bytes < self.page_bytes_max
     }
 
     /// Moves rows into the page in key order until the page is full or a source needs a refill. Returns
@@ -514,7 +524,8 @@ impl Scan {
             response.rows.remove(0);
         }
         if let Some(summary) = response.summary.take() {
-            self.observed.add(self.sources[index].shards[0], summary);
+            let source = &self.sources[index];
+            self.observed.add(source.shards[0], source.cursor.is_empty(), summary);
         }
         self.sources[index].failures = 0;
         self.databases |= response.databases;
@@ -540,7 +551,7 @@ impl Scan {
         let (covered, omitted): (Vec<ShardId>, Vec<ShardId>) = shards.iter().copied().partition(is_covered);
         // If every page covers few shards, halving the rest keeps the number of rounds logarithmic.
         let len_max = covered.len().max(omitted.len().div_ceil(2));
-        let by_group = group_by(omitted, |shard| self.client.context().topology.owner(shard));
+        let by_group = self.client.context().topology.split_by_owner(&omitted);
         let rest = by_group.values().flat_map(|shards| shards.chunks(len_max)).map(<[ShardId]>::to_vec);
         let copy = copy.clone();
         self.split(index, std::iter::once(covered).chain(rest).map(|shards| (copy.clone(), shards)));
@@ -553,68 +564,30 @@ impl Scan {
     fn request(&self, source: &Source, rows: usize) -> ScanRequest {
         // A hold outlasts the fetch that begins it.
         let hold_ms = self.validation.filter(|_| source.cursor.is_empty()).map_or(0, |it| it.hold_ms);
+        // Only a fetch for all shards and from the start can tell that no second pass will follow.
+        let is_sole = self.sources.len() == 1 && source.cursor.is_empty();
+        let validation = self.validation.map(|validation| {
+            let listed = if is_sole && validation.listed() == ListedShards::IfNeeded {
+                ListedShards::IfNeeded
+            } else {
+                ListedShards::Written
+            };
+            ScanValidation { hold_ms, listed: listed.into(), ..validation }
+        });
+        let value_bytes_max = match self.omits_large_values {
+            _ if !self.is_third_version => 0,
+            true => (SCAN_BYTES_MAX / self.sources.len()).clamp(OMITTED_BYTES_MIN, OMITTED_BYTES_MAX),
+            false => usize::MAX,
+        };
         ScanRequest {
-            validation: self.validation.map(|validation| ScanValidation { hold_ms, ..validation }),
+            validation,
+            value_bytes_max: u32::try_from(value_bytes_max).unwrap_or(u32::MAX),
             shards: source.shards.iter().map(|shard| shard.get()).collect(),
             limit: u32::try_from(rows).unwrap_or(u32::MAX),
             keys_only: self.options.keys_only,
             cursor: source.cursor.clone(),
             ..self.range.to_request()
         }
-    }
-}
-
-/// Fetches one page, with retries. The request is routed like a get of its first shard.
-pub(crate) async fn fetch_page(
-    client: &Client,
-    request: ScanRequest,
-    deadline: Instant,
-) -> Result<Fetched, ClientError> {
-    let shard = ShardId(request.shards[0]);
-    let limits = client.group_limits(shard);
-    let _permit = client.acquire_call_permit(&limits, deadline).await?;
-    let mut options = client.call_options(shard, deadline);
-    if request.validation.is_some_and(|it| it.output() == ScanOutput::Count) {
-        options.attempt_timeout = COUNT_ATTEMPT_TIMEOUT;
-    }
-    call_with_retry(client.context(), &ScanPageCall { request, shard }, options).await
-}
-
-impl Client {
-    /// Reads the state of the set of keys with `prefixes` in each of `shards`, with one request to each
-    /// group. Both must ascend. It needs an admin.
-    #[doc(hidden)]
-    pub fn key_sets(
-        &self,
-        mut shards: Vec<ShardId>,
-        prefixes: Vec<Bytes>,
-    ) -> BoxFuture<'_, Result<BTreeMap<ShardId, KeySet>, ClientError>> {
-        Box::pin(async move {
-            let deadline = self.deadline();
-            let mut key_sets = BTreeMap::new();
-            // Each response covers at least the first shard of its request.
-            while !shards.is_empty() && !prefixes.is_empty() {
-                let mut reads = Vec::new();
-                for part in
-                    group_by(shards.clone(), |shard| self.context().topology.owner(shard)).into_values()
-                {
-                    let part = part.into_iter().map(ShardId::get).collect();
-                    let request = ScanRequest {
-                        shards: part,
-                        key_set_prefixes: prefixes.clone(),
-                        ..ScanRange::All.to_request()
-                    };
-                    reads.push(fetch_page(self, request, deadline));
-                }
-                let pages: Vec<Fetched> =
-                    stream::iter(reads).buffer_unordered(CONCURRENT_READS_MAX).try_collect().await?;
-                for (_, page) in pages {
-                    key_sets.extend(page.key_sets.into_iter().map(|set| (ShardId(set.shard), set)));
-                }
-                shards.retain(|shard| !key_sets.contains_key(shard));
-            }
-            Ok(key_sets)
-        })
     }
 }
 
@@ -669,8 +642,7 @@ impl ScanRange {
 impl Source {
     /// Returns one source at `cursor` for each group that has shards of `range`.
     fn for_each_group(client: &Client, range: &ScanRange, cursor: &Bytes) -> Vec<Self> {
-        let topology = &client.context().topology;
-        let by_group = group_by(range.shards(client.registry().shards), |shard| topology.owner(shard));
+        let by_group = client.context().topology.split_by_owner(&range.shards(client.registry().shards));
         by_group
             .into_values()
             .map(|shards| Self { shards, cursor: cursor.clone(), ..Self::default() })
@@ -709,67 +681,5 @@ pub(crate) fn to_scanned_key(gid: u64, row: flotilla_proto::kv_v1::ScanRow) -> S
         found: VersionedValue { value: row.value, value_type, version: row.version, config: row.config, gid },
         expires_at_ms: (row.expires_at_ms != 0).then_some(row.expires_at_ms),
         omitted_bytes: usize::try_from(row.omitted_bytes).unwrap_or(usize::MAX),
-    }
-}
-
-/// The request for one page of one source.
-struct ScanPageCall {
-    /// The source's first shard, by which the call is routed.
-    shard: ShardId,
-    request: ScanRequest,
-}
-
-impl RetryableRequest for ScanPageCall {
-    type Response = Fetched;
-
-    fn describe(&self) -> String {
-        format!("the scan of shard {}", self.shard)
-    }
-
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<Fetched> {
-        match self.send(context, target).await {
-            Err(failure) => AttemptOutcome::Failed(failure),
-            Ok(mut response) => match response.refusal.take().map(classify_reply) {
-                None => AttemptOutcome::Done((target.gid, response)),
-                Some(refusal) => refusal.cast_refusal(),
-            },
-        }
-    }
-}
-
-impl ScanPageCall {
-    async fn send(
-        &self,
-        context: &ClientContext,
-        target: &AttemptTarget,
-    ) -> Result<ScanResponse, EndpointError> {
-        let is_short = (1..=STREAMED_ROWS_MAX).contains(&self.request.limit);
-        // All users of a gateway share its streams, and its scans have their own limit on the size of values.
-        if is_short && self.request.fits_command_stream() && !context.is_embedded {
-            return self.send_on_stream(context, target).await;
-        }
-        let mut client = context.connections.kv(&target.address)?;
-        let timeout_ms = target.server_timeout_ms(Instant::now());
-        let request = ScanRequest { gid: target.gid, timeout_ms, ..self.request.clone() };
-        rpc_to_leader(context, target, client.scan(context.connections.streaming_request(request))).await
-    }
-
-    async fn send_on_stream(
-        &self,
-        context: &ClientContext,
-        target: &AttemptTarget,
-    ) -> Result<ScanResponse, EndpointError> {
-        let gid = target.gid;
-        let command = |now| {
-            let scan = ScanRequest { gid, timeout_ms: target.server_timeout_ms(now), ..self.request.clone() };
-            CommandRequest { gid, scan: Some(Box::new(scan)), ..CommandRequest::default() }
-        };
-        let reply = context.stream(&target.address)?.call(context, target, command).await?;
-        if reply.code() != Code::Ok {
-            return Ok(ScanResponse { refusal: Some(reply), ..ScanResponse::default() });
-        }
-        reply.value.and_then(|page| ScanResponse::decode(page).ok()).ok_or_else(|| {
-            EndpointError::sent(&target.address, EndpointErrorKind::Broken, "the reply has no valid page")
-        })
     }
 }

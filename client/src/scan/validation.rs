@@ -17,7 +17,9 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Duration;
 
-use flotilla_proto::kv_v1::{Holder, ScanOutput, ScanRequest, ScanSummary, ScanValidation, ShardVersions};
+use flotilla_proto::kv_v1::{
+    Holder, ListedShards, ScanOutput, ScanRequest, ScanSummary, ScanValidation, ShardVersions,
+};
 use flotilla_types::cluster_version::THIRD;
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{ShardId, shard_of_key};
@@ -35,12 +37,23 @@ const HOLD_TIME_MAX: Duration = Duration::from_secs(1);
 /// How often a count is repeated because expired keys were removed while it ran.
 const EXPIRY_RETRIES_MAX: u32 = 2;
 
+/// The result of [`Client::count_ranges`].
+#[derive(Clone, Copy, Debug)]
+pub struct Counted {
+    /// The number of keys.
+    pub keys: u64,
+    /// For how long writers were made to wait, at most.
+    pub held: Duration,
+}
+
 /// What the fetches of one pass have reported.
 #[derive(Debug, Default)]
 pub(super) struct Observed {
     fetches: usize,
-    /// In the order of the fetches, so a shard may repeat.
+    /// In the order of the fetches, so a shard may repeat. One that was never written is missing.
     shards: Vec<ShardVersions>,
+    /// Those that the first fetch of each shard has reported. 0 is a lower bound for the missing ones.
+    first_versions: Vec<ShardVersions>,
     count: u64,
     /// Whether a leader has given up counting.
     is_too_large: bool,
@@ -52,8 +65,11 @@ pub(super) struct Observed {
 }
 
 impl Observed {
-    pub(super) fn add(&mut self, first_shard: ShardId, mut summary: ScanSummary) {
+    pub(super) fn add(&mut self, first_shard: ShardId, is_first_fetch: bool, mut summary: ScanSummary) {
         self.fetches += 1;
+        if is_first_fetch {
+            self.first_versions.extend(&summary.shards);
+        }
         self.shards.append(&mut summary.shards);
         self.count += summary.count;
         self.is_too_large |= summary.is_too_large;
@@ -79,7 +95,8 @@ impl Scan {
     pub(super) fn new_pass(&self, validation: ScanValidation) -> Self {
         let validation = Some(ScanValidation { account: self.client.account, ..validation });
         let pass = Self::new(self.client.pinned(), self.range.clone(), self.options);
-        Self { validation, validated_max: self.validated_max, ..pass }
+        let Self { validated_max, page_bytes_max, omits_large_values, .. } = *self;
+        Self { validation, validated_max, page_bytes_max, omits_large_values, ..pass }
     }
 
     /// Returns whether the page holds the whole range, and is to be validated.
@@ -120,12 +137,8 @@ impl Scan {
         let page = loop {
             let earlier = previous.as_ref().unwrap_or(self);
             let as_of_ms = earlier.observed.time_ms();
-            let mut later = self.new_pass(ScanValidation {
-                as_of_ms,
-                hold_ms,
-                with_large_values: true,
-                ..Default::default()
-            });
+            let mut later = self.new_pass(ScanValidation { as_of_ms, hold_ms, ..Default::default() });
+            later.omits_large_values = false;
             // Usually the second pass agrees, so it need not transfer the values again.
             let reuses_values = has_values && previous.is_none();
             later.options.keys_only |= reuses_values;
@@ -179,12 +192,11 @@ impl Scan {
         if self.client.context().cutovers != earlier.client.context().cutovers {
             return None;
         }
-        let first: BTreeMap<_, _> = earlier.observed.shards.iter().rev().map(|it| (it.shard, *it)).collect();
-        self.observed
-            .shards
-            .iter()
-            .map(|last| Some((last.shard, (*first.get(&last.shard)?, *last))))
-            .collect()
+        let first: BTreeMap<_, _> =
+            earlier.observed.first_versions.iter().map(|it| (it.shard, *it)).collect();
+        let both =
+            |last: &ShardVersions| (last.shard, (first.get(&last.shard).copied().unwrap_or_default(), *last));
+        Some(self.observed.shards.iter().map(both).collect())
     }
 }
 
@@ -199,7 +211,7 @@ impl Client {
         &self,
         ranges: Vec<ScanRange>,
         exact_max: u32,
-    ) -> BoxFuture<'_, Result<Option<u64>, ClientError>> {
+    ) -> BoxFuture<'_, Result<Option<Counted>, ClientError>> {
         Box::pin(async move {
             ranges.iter().try_for_each(ScanRange::validate)?;
             if self.config().cluster_version < THIRD {
@@ -212,7 +224,11 @@ impl Client {
     }
 }
 
-async fn count(client: &Client, scans: &[Scan], exact_count_max: u32) -> Result<Option<u64>, ClientError> {
+async fn count(
+    client: &Client,
+    scans: &[Scan],
+    exact_count_max: u32,
+) -> Result<Option<Counted>, ClientError> {
     let limit = client.limit(client.deadline());
     let mut conflicts = Conflicts::new(client, "the count", limit);
     let mut counts = matches!(scans, [scan] if scan.sources.len() == 1);
@@ -222,7 +238,10 @@ async fn count(client: &Client, scans: &[Scan], exact_count_max: u32) -> Result<
     loop {
         let as_of_ms = earlier.iter().map(|pass| pass.observed.time_ms()).max().unwrap_or(0);
         let output = if counts { ScanOutput::Count } else { ScanOutput::Versions }.into();
-        let validation = ScanValidation { output, as_of_ms, hold_ms, exact_count_max, ..Default::default() };
+        let listed =
+            if counts && earlier.is_empty() { ListedShards::IfNeeded } else { ListedShards::Written }.into();
+        let validation =
+            ScanValidation { output, listed, as_of_ms, hold_ms, exact_count_max, ..Default::default() };
         let mut later: Vec<Scan> = scans.iter().map(|scan| scan.new_pass(validation)).collect();
         let fills: Vec<_> = later.iter_mut().map(|pass| pass.fill_page(limit)).collect();
         stream::iter(fills).buffer_unordered(CONCURRENT_READS_MAX).try_collect::<()>().await?;
@@ -243,7 +262,9 @@ async fn count(client: &Client, scans: &[Scan], exact_count_max: u32) -> Result<
                 || is_unchanged && (has_one_time || expiry_retries == EXPIRY_RETRIES_MAX)
             {
                 conflicts.end_holds().await;
-                return Ok(Some(later.iter().map(|pass| pass.observed.count).sum()));
+                let keys = later.iter().map(|pass| pass.observed.count).sum();
+                let held = conflicts.first_held_at.map_or(Duration::ZERO, |at| at.elapsed());
+                return Ok(Some(Counted { keys, held }));
             }
             if is_unchanged {
                 expiry_retries += 1;
@@ -277,6 +298,7 @@ struct Conflicts {
     holds: Vec<(ShardId, Holder)>,
     /// When the current hold was requested.
     held_since: Option<Instant>,
+    first_held_at: Option<Instant>,
     hold_time: Duration,
 }
 
@@ -289,6 +311,7 @@ impl Conflicts {
             limit,
             holds: Vec::new(),
             held_since: None,
+            first_held_at: None,
             hold_time: HOLD_TIME_MIN,
         }
     }
@@ -314,6 +337,7 @@ impl Conflicts {
             self.hold_time = HOLD_TIME_MAX.min(self.hold_time * 2);
         }
         self.held_since = Some(Instant::now());
+        self.first_held_at = self.first_held_at.or(self.held_since);
         Ok(u32::try_from(self.hold_time.as_millis()).unwrap_or(u32::MAX))
     }
 
@@ -324,8 +348,9 @@ impl Conflicts {
         let mut ends = Vec::new();
         for (shard, holder) in take(&mut self.holds) {
             let validation = Some(ScanValidation { end_hold: Some(holder), ..ScanValidation::default() });
+            let shards = vec![shard.get()];
             let request =
-                ScanRequest { shards: vec![shard.get()], limit: 1, validation, ..ScanRequest::default() };
+                ScanRequest { shards, limit: 1, value_bytes_max: 1, validation, ..ScanRequest::default() };
             ends.push(fetch_page(&client, request, deadline));
         }
         join_all(ends).await;

@@ -197,11 +197,11 @@ async fn interrupted_deletion_by_prefix_never_claims_that_it_had_no_effect() {
     let (cluster, node) = FakeCluster::single().await;
     fill(&cluster, 1500);
     let client = connect(&[&node]).await;
-    // The first page takes one write for each shard.
+    // The first page takes one write for each group.
     node.on_command(|index, command| {
         let Some(Op { kind: Some(Kind::Txn(txn)) }) = &command.op else { panic!("{command:?}") };
         let applied = Reply { results: vec![Reply::ok(); txn.then_ops.len()], ..ok(command) };
-        Behavior::Reply(if index < SHARDS as usize { applied } else { refuse(Code::Fenced, 1) })
+        Behavior::Reply(if index == 0 { applied } else { refuse(Code::Fenced, 1) })
     });
     let error = client.delete_prefix("key").await.unwrap_err();
     assert!(error.is_indeterminate() && error.to_string().contains("at least 1000 of the keys"), "{error}");

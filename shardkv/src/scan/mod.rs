@@ -1,9 +1,7 @@
 //! Scans: one page of the keys of several shards, merged in key order.
 //!
-//! Each shard's keys are a separate range of the engine. The merge reads a short run of rows from every shard
-//! into one heap, and takes the smallest row until the page is full. When it takes the last row of a run, it
-//! reads a run of twice the size from that shard. A page of `n` rows from `s` shards therefore costs about
-//! `s` seeks and `n + 2s` rows.
+//! Each shard's keys are a separate range of the engine, so a page takes a seek in every shard that is not
+//! empty ([`merge`]). A scan *by shard* needs no order, and seeks only in the shards whose keys it returns.
 //!
 //! A page covers the first of the requested shards, or the scan is refused. It *omits* any other shard that
 //! the group does not serve, and those for which it has no capacity. The client asks for them again.
@@ -15,11 +13,10 @@
 //!
 //! [`summary`] adds what a client needs to read a range of several groups at one instant, and counts keys.
 
+mod merge;
 mod summary;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap};
-use std::ops::ControlFlow;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use flotilla_types::engine::prefix_end;
@@ -27,22 +24,23 @@ use flotilla_types::keys::{has_prefix, range_end};
 use flotilla_types::limits::{KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::{EngineError, Reader, ShardId};
 
+use self::merge::Merge;
 use crate::api::txn::Intent;
 use crate::api::{Code, QueryResult, Reply, ScanOutput, ScanPage, ScanQuery, ScanRow, ShardPhase};
 use crate::expiry::Visibility;
 use crate::read::must_wait;
-use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace, ShardPrefix};
+use crate::rows::KeySpace;
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
-use crate::values::{DataRow, or_corrupt};
+use crate::values::DataRow;
 use crate::write_batch::read_data;
 
 /// The maximum number of expired rows that one page skips. It bounds the cost of a page.
 const SKIPPED_ROWS_MAX: usize = 4 * SCAN_ROWS_MAX;
 /// The size of the rows taken at which a page ends, including the expired rows and the values that a scan of
-/// keys does not return. It also ends when the rows that wait in the heap reach this size.
+/// keys does not return. It also ends when the rows that wait in the merge reach this size.
 const READ_BYTES_MAX: usize = 8 * SCAN_BYTES_MAX;
-/// The maximum number of shards that one page covers.
+/// The maximum number of shards that one page covers, apart from empty ones.
 const PAGE_SHARDS_MAX: usize = 1024;
 /// The size of the first runs at which a page omits the remaining shards. Without this limit, a page that has
 /// capacity for one large value would read one from every shard.
@@ -68,8 +66,11 @@ impl ShardKv {
             return Ok(self.scan_key_sets(query, page));
         }
         let query = &ScanQuery { end: range_end(&query.start, &query.end), ..query.clone() };
+        if let Some(from) = &query.by_shard_from {
+            return self.scan_by_shard(rows, query, from.max(&query.start), now_ms, page);
+        }
         let mut result = match query.validation.unwrap_or_default().output() {
-            ScanOutput::Rows => self.scan_rows(rows, query, now_ms, page)?,
+            ScanOutput::Rows => self.scan_merged(rows, query, now_ms, page)?,
             ScanOutput::Versions | ScanOutput::Count => self.count(rows, query, now_ms, page)?,
         };
         if let (QueryResult::Page(page), Some(_)) = (&mut result, query.validation) {
@@ -78,75 +79,156 @@ impl ShardKv {
         Ok(result)
     }
 
-    fn scan_rows(
+    fn scan_merged(
         &self,
         rows: &dyn Reader,
         query: &ScanQuery,
         now_ms: u64,
         mut page: ScanPage,
     ) -> Result<QueryResult, EngineError> {
-        let rows_max = if query.rows_max == 0 { SCAN_ROWS_MAX } else { query.rows_max.min(SCAN_ROWS_MAX) };
-        let mut merge = Merge::new(rows, query, rows_max);
-        for &shard in &query.shards {
-            let has_capacity =
-                merge.shards.len() < PAGE_SHARDS_MAX && merge.heap_bytes < FIRST_RUNS_BYTES_MAX;
-            if !has_capacity || self.refuse_scan_of(shard, query).is_some() {
+        let shards = self.covered_shards(query, &mut page);
+        let mut merge = Merge::new(rows, query, shards.len().min(PAGE_SHARDS_MAX));
+        for shard in shards {
+            if page.read_shards.len() < PAGE_SHARDS_MAX && merge.buffered_bytes() < FIRST_RUNS_BYTES_MAX {
+                self.add_to_merge(&mut merge, shard, &query.start, &mut page)?;
+            } else {
                 page.omitted_shards.push(shard);
-            } else if self.state(shard).has_rows() {
-                for (database, count) in self.state(shard).databases.counts().enumerate() {
-                    page.databases |= u32::from(count.keys > 0) << database;
-                }
-                merge.add_shard(
-                    self.state(shard).prefix(shard),
-                    self.served_reply(shard, Reply::ok()).config,
-                )?;
             }
         }
+        // This is two ascending runs, which a stable sort merges.
+        page.omitted_shards.sort();
 
         let lock = self.first_lock(query, &page.omitted_shards);
         if let Some((_, shard, intent)) = lock.filter(|(key, ..)| **key == query.start) {
             return self.scan_locked_key(rows, query, shard, intent, page);
         }
         let locked_key = lock.map(|(key, ..)| key);
+        let mut taken = Taken::default();
+        if let Some(held) = self.take_rows(&mut merge, locked_key, now_ms, &mut page, &mut taken)? {
+            return Ok(held);
+        }
+        page.next = merge.next_key().into_iter().chain(locked_key.cloned()).min();
+        Ok(taken.into_result(page))
+    }
 
-        let mut bytes = 0;
-        let mut taken_bytes = 0;
-        let mut skipped = 0;
-        let mut needs_tick = BTreeSet::new();
-        while let Some(found) = merge.pop_before(locked_key)? {
-            let MergedShard { prefix, config, .. } = merge.shards[found.shard_index];
-            let state = self.state(prefix.shard);
-            let row = or_corrupt(DataRow::decode(&found.value.into()), "data")?;
-            match self.visibility_in_scan(query, state, &found.key, &row, now_ms) {
-                Visibility::Expired => skipped += 1,
-                // The page goes on as it will after the tick, so that one round of ticks is enough.
-                Visibility::NeedsTick => {
-                    needs_tick.insert(prefix.shard);
-                    skipped += 1;
-                }
-                Visibility::Held { holder } => {
-                    return Ok(QueryResult::Held { key: found.key.into(), holder });
-                }
-                Visibility::Live { .. } => {
-                    bytes += found.key.len() + row.value.len();
-                    page.rows.push(scan_row(found.key.into(), row, state, config));
-                }
+    /// Reads one shard after another, the first one from the key `from` on. The page ends before a shard that
+    /// the group does not serve, or that has a lock in the range.
+    fn scan_by_shard(
+        &self,
+        rows: &dyn Reader,
+        query: &ScanQuery,
+        from: &Bytes,
+        now_ms: u64,
+        mut page: ScanPage,
+    ) -> Result<QueryResult, EngineError> {
+        let first = query.shards[0];
+        if self.first_lock_in(first, query, from).is_some() {
+            let second = query.shards.get(1).copied();
+            let query = ScanQuery { shards: vec![first], start: from.clone(), ..query.clone() };
+            let mut result = self.scan_merged(rows, &query, now_ms, page)?;
+            if let QueryResult::Page(page) = &mut result {
+                page.next_shard = if page.next.is_some() { Some(first) } else { second };
             }
-            taken_bytes += found.stored_bytes;
-            if page.rows.len() >= rows_max
-                || bytes >= SCAN_BYTES_MAX
-                || taken_bytes.max(merge.heap_bytes) >= READ_BYTES_MAX
-                || skipped >= SKIPPED_ROWS_MAX
+            return Ok(result);
+        }
+        let mut merge = Merge::new(rows, query, 1);
+        let mut taken = Taken::default();
+        for &shard in &query.shards {
+            if self.is_known_empty(shard, query) && !self.open_txns.contains_key(&shard) {
+                continue;
+            }
+            let start = if shard == first { from } else { &query.start };
+            if taken.fills(&page, query)
+                || page.read_shards.len() == PAGE_SHARDS_MAX
+                || self.refuse_scan_of(shard, query).is_some()
+                || self.first_lock_in(shard, query, start).is_some()
             {
+                page.next_shard = Some(shard);
+                break;
+            }
+            if !self.state(shard).has_rows() {
+                continue;
+            }
+            merge.limit_first_runs(query.rows_limit() - page.rows.len());
+            self.add_to_merge(&mut merge, shard, start, &mut page)?;
+            if let Some(held) = self.take_rows(&mut merge, None, now_ms, &mut page, &mut taken)? {
+                return Ok(held);
+            }
+            page.next = merge.next_key();
+            if page.next.is_some() {
+                page.next_shard = Some(shard);
                 break;
             }
         }
-        if !needs_tick.is_empty() {
-            return Ok(QueryResult::NeedsTick(needs_tick.into_iter().collect()));
+        Ok(taken.into_result(page))
+    }
+
+    /// Returns the requested shards that the group serves and that have rows. `page` omits those that it does
+    /// not serve.
+    fn covered_shards(&self, query: &ScanQuery, page: &mut ScanPage) -> Vec<ShardId> {
+        let mut shards = Vec::new();
+        for &shard in query.shards.iter().filter(|shard| !self.is_known_empty(**shard, query)) {
+            if self.refuse_scan_of(shard, query).is_some() {
+                page.omitted_shards.push(shard);
+            } else if self.state(shard).has_rows() {
+                shards.push(shard);
+            }
         }
-        let next_row = merge.heap.pop().map(|Reverse(next)| Bytes::from(next.key));
-        page.next = next_row.into_iter().chain(locked_key.cloned()).min();
-        Ok(QueryResult::Page(page))
+        shards
+    }
+
+    /// Returns true only if the scan may read `shard` and would find no row. It does not touch the shard's
+    /// state, and relies on the check of the first shard for what concerns the whole group.
+    fn is_known_empty(&self, shard: ShardId, query: &ScanQuery) -> bool {
+        !query.include_sealed && self.shards.get(shard).is_some_and(|it| it.is_serving() && !it.has_rows())
+    }
+
+    fn add_to_merge(
+        &self,
+        merge: &mut Merge<'_>,
+        shard: ShardId,
+        start: &[u8],
+        page: &mut ScanPage,
+    ) -> Result<(), EngineError> {
+        let state = self.state(shard);
+        for (database, count) in state.databases.counts().enumerate() {
+            page.databases |= u32::from(count.keys > 0) << database;
+        }
+        page.read_shards.push(shard);
+        merge.add_shard(state.prefix(shard), self.served_reply(shard, Reply::ok()).config, start)
+    }
+
+    /// Moves the live rows before `end` to `page` until it is full. Returns a result if a key is held.
+    fn take_rows(
+        &self,
+        merge: &mut Merge<'_>,
+        end: Option<&Bytes>,
+        now_ms: u64,
+        page: &mut ScanPage,
+        taken: &mut Taken,
+    ) -> Result<Option<QueryResult>, EngineError> {
+        let query = merge.query;
+        while let Some(found) = merge.pop_before(end)? {
+            let state = self.state(found.shard);
+            match self.visibility_in_scan(query, state, &found.key, &found.row, now_ms) {
+                Visibility::Expired => taken.skipped += 1,
+                // The page goes on as it will after the tick, so that one round of ticks is enough.
+                Visibility::NeedsTick => {
+                    taken.needs_tick.insert(found.shard);
+                    taken.skipped += 1;
+                }
+                Visibility::Held { holder } => return Ok(Some(QueryResult::Held { key: found.key, holder })),
+                Visibility::Live { .. } => {
+                    taken.returned_bytes += found.key.len() + found.row.value.len();
+                    page.rows.push(scan_row(found.key, found.row, state, found.config));
+                }
+            }
+            taken.stored_bytes += found.stored_bytes;
+            if taken.fills(page, query) || merge.buffered_bytes() >= READ_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(None)
     }
 
     fn scan_key_sets(&self, query: &ScanQuery, mut page: ScanPage) -> QueryResult {
@@ -167,6 +249,7 @@ impl ShardKv {
                 continue;
             }
             page.key_sets.push(self.key_set(shard, prefixes));
+            page.read_shards.extend(self.state(shard).has_rows().then_some(shard));
         }
         QueryResult::Page(page)
     }
@@ -177,10 +260,15 @@ impl ShardKv {
             query.shards.binary_search(shard).is_ok() && omitted.binary_search(shard).is_err()
         };
         let locks = self.open_txns.keys().filter(is_covered).filter_map(|&shard| {
-            let (key, intent) = self.locks_for_read(shard, query.locks)?.first_exclusive(&query.start)?;
+            let (key, intent) = self.first_lock_in(shard, query, &query.start)?;
             Some((key, shard, intent))
         });
-        locks.min_by_key(|(key, ..)| *key).filter(|(key, ..)| **key < query.end)
+        locks.min_by_key(|(key, ..)| *key)
+    }
+
+    // Returns the first exclusively locked key of `shard` between `start` and the end of the range.
+    fn first_lock_in(&self, shard: ShardId, query: &ScanQuery, start: &Bytes) -> Option<(&Bytes, &Intent)> {
+        self.locks_for_read(shard, query.locks)?.first_exclusive(start).filter(|(key, _)| **key < query.end)
     }
 
     // Completes a page whose first key is locked. It covers that key alone, which is read at an earlier
@@ -241,98 +329,28 @@ fn scan_row(key: Bytes, row: DataRow, state: &ShardState, config: u64) -> ScanRo
     ScanRow { key, value, value_type, version: row.version, expires_at_ms, omitted_bytes: 0, config }
 }
 
-/// A k-way merge of the data rows of shards. The heap always holds the next row of every shard that has one.
-struct Merge<'a> {
-    rows: &'a dyn Reader,
-    query: &'a ScanQuery,
-    first_run: RunSize,
-    shards: Vec<MergedShard>,
-    heap: BinaryHeap<Reverse<FoundRow>>,
-    /// The sum of `stored_bytes` over the heap.
-    heap_bytes: usize,
-}
-
-#[derive(Clone, Copy)]
-struct MergedShard {
-    prefix: ShardPrefix,
-    /// The latest config in which this group owned the shard.
-    config: u64,
-    next_run: RunSize,
-}
-
-/// The limits at which a run ends. A run has at least one row.
-#[derive(Clone, Copy)]
-struct RunSize {
-    rows: usize,
-    bytes: usize,
-}
-
-/// A row in the heap, which is ordered by `key`.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct FoundRow {
-    /// The client's key.
-    key: Vec<u8>,
-    /// The encoded [`DataRow`]. In a scan of keys, only its header.
-    value: Vec<u8>,
+/// The rows that a page has taken from the merge.
+#[derive(Default)]
+struct Taken {
+    returned_bytes: usize,
     stored_bytes: usize,
-    shard_index: usize,
-    /// Whether the shard may have rows after this one that are not in the heap.
-    ends_run: bool,
+    skipped: usize,
+    needs_tick: BTreeSet<ShardId>,
 }
 
-impl<'a> Merge<'a> {
-    fn new(rows: &'a dyn Reader, query: &'a ScanQuery, rows_max: usize) -> Self {
-        let shards = query.shards.len().min(PAGE_SHARDS_MAX);
-        // A seek costs as much as several rows, so a run exceeds the shard's expected share of the page by a
-        // standard deviation. One more row shows where the shard continues.
-        let share = rows_max / shards;
-        let run_rows = (share + share.isqrt() + 1).min(rows_max) + 1;
-        let first_run = RunSize { rows: run_rows, bytes: SCAN_BYTES_MAX / shards };
-        Self {
-            rows,
-            query,
-            first_run,
-            shards: Vec::with_capacity(shards),
-            heap: BinaryHeap::new(),
-            heap_bytes: 0,
-        }
+impl Taken {
+    fn fills(&self, page: &ScanPage, query: &ScanQuery) -> bool {
+        page.rows.len() >= query.rows_limit()
+            || self.returned_bytes >= SCAN_BYTES_MAX
+            || self.stored_bytes >= READ_BYTES_MAX
+            || self.skipped >= SKIPPED_ROWS_MAX
     }
 
-    fn add_shard(&mut self, prefix: ShardPrefix, config: u64) -> Result<(), EngineError> {
-        self.shards.push(MergedShard { prefix, config, next_run: self.first_run });
-        self.read_run(self.shards.len() - 1, &prefix.key(KeySpace::Data, &[&self.query.start]))
-    }
-
-    /// Removes the row with the smallest key, unless that key is at or after `end`.
-    fn pop_before(&mut self, end: Option<&Bytes>) -> Result<Option<FoundRow>, EngineError> {
-        if self.heap.peek().zip(end).is_some_and(|(Reverse(row), end)| row.key[..] >= end[..]) {
-            return Ok(None);
+    fn into_result(self, page: ScanPage) -> QueryResult {
+        if self.needs_tick.is_empty() {
+            QueryResult::Page(page)
+        } else {
+            QueryResult::NeedsTick(self.needs_tick.into_iter().collect())
         }
-        let Some(Reverse(row)) = self.heap.pop() else { return Ok(None) };
-        self.heap_bytes -= row.stored_bytes;
-        if row.ends_run {
-            let successor = self.shards[row.shard_index].prefix.key(KeySpace::Data, &[&row.key, &[0]]);
-            self.read_run(row.shard_index, &successor)?;
-        }
-        Ok(Some(row))
-    }
-
-    /// Adds a shard's next run to the heap. `start` is an engine key.
-    fn read_run(&mut self, shard_index: usize, start: &[u8]) -> Result<(), EngineError> {
-        let MergedShard { prefix, next_run: mut left, .. } = self.shards[shard_index];
-        self.shards[shard_index].next_run =
-            RunSize { rows: (2 * left.rows).min(SCAN_ROWS_MAX), bytes: (2 * left.bytes).min(SCAN_BYTES_MAX) };
-        let end = prefix.key(KeySpace::Data, &[&self.query.end]);
-        let value_bytes_max = if self.query.keys_only { DataRow::HEADER_BYTES } else { usize::MAX };
-        self.rows.scan_with(start, &end, &mut |key, value| {
-            let key = key[KEY_SPACE_PREFIX_BYTES..].to_vec();
-            let stored_bytes = key.len() + value.len();
-            left = RunSize { rows: left.rows - 1, bytes: left.bytes.saturating_sub(stored_bytes) };
-            let ends_run = left.rows == 0 || left.bytes == 0;
-            let value = value[..value.len().min(value_bytes_max)].to_vec();
-            self.heap_bytes += stored_bytes;
-            self.heap.push(Reverse(FoundRow { key, value, stored_bytes, shard_index, ends_run }));
-            if ends_run { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })
     }
 }

@@ -9,14 +9,16 @@ use bytes::Bytes;
 use flotilla_types::keys::{database_prefix, range_end, split_database};
 use flotilla_types::{EngineError, Reader, ShardId};
 
+use super::merge::RowBuffer;
 use crate::api::{
-    KeyCount, LockMode, QueryResult, ScanOutput, ScanPage, ScanQuery, ScanSummary, ShardVersions,
+    KeyCount, ListedShards, LockMode, QueryResult, ScanOutput, ScanPage, ScanQuery, ScanSummary,
+    ShardVersions,
 };
 use crate::expiry::Visibility;
 use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace};
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
-use crate::values::{DataRow, or_corrupt};
+use crate::values::DataRow;
 
 /// The number of rows, and the size of their values, after which a count gives up, so that it does not delay
 /// the group's other scans. The client then scans the range page by page.
@@ -32,6 +34,7 @@ struct Tally {
     needs_tick: Vec<ShardId>,
     /// The result that takes the place of the count.
     held: Option<QueryResult>,
+    buffer: RowBuffer,
 }
 
 impl ShardKv {
@@ -55,14 +58,21 @@ impl ShardKv {
     pub(super) fn summarize(&self, query: &ScanQuery, now_ms: u64, page: &mut ScanPage) {
         let summary = page.summary.get_or_insert_default();
         page.rows.iter().for_each(|row| lower_next_deadline(summary, row.expires_at_ms));
+        summary.is_locked = self.first_lock(query, &page.omitted_shards).is_some();
+        let listed = query.validation.unwrap_or_default().listed();
+        let is_cut_short = page.next.is_some() && page.rows.len() == query.rows_limit();
+        let is_whole = page.next.is_none() && page.omitted_shards.is_empty();
+        let is_of_one_instant = is_whole && !summary.is_locked && summary.next_deadline_ms == 0;
+        if listed == ListedShards::IfNeeded && (is_cut_short || is_of_one_instant) {
+            return;
+        }
         for &shard in query.shards.iter().filter(|shard| page.omitted_shards.binary_search(shard).is_err()) {
             let state = self.state(shard);
+            if listed != ListedShards::All && state.counter == 0 && !state.has_rows() {
+                continue;
+            }
             // An intent writes the versions that it has reserved, which are below the counter.
-            let lock = self
-                .locks_for_read(shard, LockMode::Wait)
-                .and_then(|open| open.first_exclusive(&query.start));
-            let is_locked = lock.is_some_and(|(key, _)| *key < query.end);
-            summary.is_locked |= is_locked;
+            let is_locked = summary.is_locked && self.first_lock_in(shard, query, &query.start).is_some();
             let removed_ms = state.removed_deadlines_ms.iter().copied().max().unwrap_or(0);
             summary.shards.push(ShardVersions {
                 shard: shard.get(),
@@ -84,9 +94,8 @@ impl ShardKv {
         mut page: ScanPage,
     ) -> Result<QueryResult, EngineError> {
         let validation = query.validation.unwrap_or_default();
-        let (shards, omitted): (Vec<ShardId>, Vec<ShardId>) =
-            query.shards.iter().partition(|shard| self.refuse_scan_of(**shard, query).is_none());
-        page.omitted_shards = omitted;
+        let shards = self.covered_shards(query, &mut page);
+        page.read_shards.clone_from(&shards);
         let lock = self.first_lock(query, &page.omitted_shards);
         if let (Some((_, shard, intent)), LockMode::Wait) = (lock, query.locks) {
             return Ok(QueryResult::Locked(intent.conflict(shard)));
@@ -163,11 +172,12 @@ impl ShardKv {
         tally: &mut Tally,
     ) -> Result<(), EngineError> {
         let state = self.state(shard);
-        if !state.has_rows() || query.start >= query.end {
+        if query.start >= query.end {
             return Ok(());
         }
         let [start, end] =
             [&query.start, &query.end].map(|it| state.prefix(shard).key(KeySpace::Data, &[it]));
+        let has_ttls = state.databases.counts().any(|count| count.expiring > 0);
         let mut result = Ok(());
         rows.scan_with(&start, &end, &mut |key, value| {
             if tally.read_rows >= COUNT_ROWS_MAX || tally.read_bytes >= COUNT_BYTES_MAX {
@@ -176,9 +186,13 @@ impl ShardKv {
             }
             tally.read_rows += 1;
             tally.read_bytes += value.len();
+            if !has_ttls {
+                tally.summary.count += 1;
+                let is_done = tally.summary.count > count_max;
+                return if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+            }
             let key = &key[KEY_SPACE_PREFIX_BYTES..];
-            let header = Bytes::copy_from_slice(&value[..value.len().min(DataRow::HEADER_BYTES)]);
-            let row = match or_corrupt(DataRow::decode_header(&header), "data") {
+            let row = match tally.buffer.header(value) {
                 Ok(row) => row,
                 Err(error) => {
                     result = Err(error);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use flotilla_shardkv::api::command::{Kind, Tick};
 use flotilla_shardkv::api::{
-    Code, Query, QueryResult, ScanOutput, ScanPage, ScanQuery, ScanValidation, WriteId,
+    Code, ListedShards, Query, QueryResult, ScanOutput, ScanPage, ScanQuery, ScanValidation, WriteId,
 };
 use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{apply_entries, put, write_of};
@@ -101,6 +101,31 @@ proptest! {
             next = page.next;
         }
     }
+
+    #[test]
+    fn pages_by_shard_hold_exactly_the_keys_before_the_first_shard_of_another_group(
+        others in prop::collection::vec(prop::sample::select(vec![1u64, 1, 1, 2]), 0..8),
+        keys in prop::collection::vec(key(), 0..60),
+        (start, end, rows_max) in (key(), key(), 1usize..30),
+    ) {
+        let mut group = Group::new([vec![1], others.clone()].concat());
+        let served = 1 + others.iter().take_while(|gid| **gid == 1).count() as u32;
+        let stored: BTreeSet<Vec<u8>> = keys.into_iter().filter(|key| group.put(key, key, 0)).collect();
+        let in_range = stored.into_iter().filter(|key| *key >= start && (end.is_empty() || *key < end));
+        let mut expected: Vec<_> = in_range.map(|key| (shard_of_key(&key, group.shards).get(), Bytes::from(key))).collect();
+        expected.retain(|(shard, _)| *shard < served);
+        expected.sort();
+        let range = ScanQuery { start: start.into(), end: end.into(), rows_max, ..ScanQuery::default() };
+        let mut next = (0, Bytes::new());
+        while next.0 < served {
+            let shards = (next.0..group.shards).map(ShardId).collect();
+            let page = group.page(ScanQuery { shards, by_shard_from: Some(next.1), ..range.clone() }, NOW_MS);
+            let keys: Vec<Bytes> = page.rows.iter().map(|row| row.key.clone()).collect();
+            prop_assert_eq!(keys, expected.drain(..rows_max.min(expected.len())).map(|it| it.1).collect::<Vec<_>>());
+            next = (page.next_shard.map_or(group.shards, ShardId::get), page.next.unwrap_or_default());
+        }
+        prop_assert_eq!((next.0, expected.len()), (served, 0));
+    }
 }
 
 #[test]
@@ -116,6 +141,22 @@ fn short_page_costs_about_one_seek_and_a_few_rows_per_shard() {
         assert!(matches!(result, QueryResult::Page(page) if page.rows.len() == rows_max));
         assert!(seeks <= 48 && rows <= 2 * rows_max + 2 * 32, "{rows_max}: {seeks} seeks, {rows} rows");
     }
+}
+
+#[test]
+fn empty_shards_cost_no_seek_and_no_place_in_a_summary() {
+    let mut group = Group::new(vec![1; 2048]);
+    assert!(group.put(b"a", b"", 0) && group.put(b"b", b"", 0) && group.put(b"c", b"", 60_000));
+    let listed = |listed: ListedShards, end: &'static str, rows_max| {
+        let validation = Some(ScanValidation { listed: listed.into(), ..Default::default() });
+        let scan = ScanQuery { end: end.into(), rows_max, validation, ..group.all_shards() };
+        let (QueryResult::Page(page), 3, _) = group.scan(scan, NOW_MS) else { panic!("no page of 3 seeks") };
+        page.summary.expect("a summary").shards.len()
+    };
+    assert_eq!([listed(ListedShards::All, "c", 10), listed(ListedShards::Written, "c", 10)], [2048, 3]);
+    // A whole range, a page that its limit cuts short, and a whole range with a TTL.
+    let needed = [("c", 10), ("", 1), ("", 10)].map(|(end, rows)| listed(ListedShards::IfNeeded, end, rows));
+    assert_eq!(needed, [0, 0, 3]);
 }
 
 #[test]

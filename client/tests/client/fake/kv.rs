@@ -232,6 +232,7 @@ fn scan_page(state: &FakeNodeState, request: &ScanRequest) -> ScanResponse {
     }
     let cursor = found.next().map(|(key, _)| ScanCursor { key: key.to_vec() }.encode().unwrap());
     ScanResponse {
+        next_shard: None,
         databases: 0,
         refusal: None,
         rows: taken,

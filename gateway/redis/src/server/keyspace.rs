@@ -1,8 +1,8 @@
 //! The commands on all keys of a database: `KEYS`, `RANDOMKEY`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 //!
 //! `DBSIZE` is a count at the leaders. The others scan the whole cluster, and start again if a
-//! [`KeySetReader`] finds that the set of keys has changed meanwhile. Only `KEYS` also runs on an overlay,
-//! and so in transactions and scripts.
+//! [`KeySetReader`] finds that the set of keys has changed meanwhile. A short `KEYS` in a cluster of one group
+//! is a single read. Only `KEYS` also runs on an overlay, and so in transactions and scripts.
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
@@ -17,14 +17,16 @@ use flotilla_proto::v1;
 use flotilla_server::auth::{Permission, audit};
 use flotilla_server::quota::MemoryPermit;
 use flotilla_types::ShardId;
+use flotilla_types::cluster_version::THIRD;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::{DATABASES, database_prefix};
 use flotilla_types::limits::TXN_KEYS_MAX;
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use tokio::time::{Instant, sleep};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{audited, is, is_flush_mode, number};
+use super::{Server, audited, is, is_flush_mode, number};
 use crate::commands::table::{Command, Flags, Handler};
 use crate::execution::lister::SKEW_MS_MAX;
 use crate::overlay::access::{name_of, readable_prefixes};
@@ -39,6 +41,10 @@ use crate::server::connection_state::ConnectionState;
 pub(super) const EXAMINED_KEYS_MAX: usize = 1_000_000;
 /// The number of live keys up to which `DBSIZE` leaves out those that have expired.
 const COUNTED_KEYS_MAX: usize = 10_000;
+/// The time between a `DBSIZE` that has made writers wait and the next one, as a multiple of that wait, and
+/// its maximum.
+const COUNT_PAUSE_FACTOR: u32 = 30;
+const COUNT_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How often a flush deletes all keys in steps, until those that are left fit into one transaction.
 const FLUSH_PASSES_MAX: usize = 16;
 /// The total length of the keys at which a flush deletes those that it has found so far.
@@ -79,11 +85,22 @@ fn keys_in_batch(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 }
 
 async fn find_keys(gateway: &Gateway, call: &Call, database: u8, glob: &Glob) -> Result<Value, Error> {
-    let mut reader =
-        gateway.key_set_reader(call, readable_prefixes(&call.caller, database, glob.prefix())?).await?;
+    let prefixes = readable_prefixes(&call.caller, database, glob.prefix())?;
+    let matches = |entry: &v1::Entry| glob.matches(&name_of(&entry.key));
+    let config = gateway.topology().config;
+    if let [prefix] = &prefixes[..]
+        && config.cluster_version >= THIRD
+        && config.shards.windows(2).all(|owners| owners[0] == owners[1])
+    {
+        let page = gateway.scan_page(call, database, keys_request(prefix, 0)).await?;
+        if !page.more {
+            let found = page.entries.iter().filter(|entry| matches(entry));
+            return Ok(Value::Array(found.map(|entry| Value::bulk(name_of(&entry.key).to_vec())).collect()));
+        }
+    }
+    let mut reader = gateway.key_set_reader(call, prefixes).await?;
     let Limits { listed_keys, listed_bytes, .. } = Limits::large(gateway);
     let limits = ListLimits { examined_keys: EXAMINED_KEYS_MAX, keys: listed_keys, bytes: listed_bytes };
-    let matches = |entry: &v1::Entry| glob.matches(&name_of(&entry.key));
     let Some(names) = list_at_one_instant(gateway, &mut reader, limits, &matches).await? else {
         let error = format!(
             "KEYS examines at most {EXAMINED_KEYS_MAX} keys, and returns at most {listed_keys} keys and \
@@ -250,8 +267,28 @@ impl FoundKeys {
     }
 }
 
+/// When the next `DBSIZE` of each database may begin. A count of several groups that change has to make their
+/// writers wait for a moment, and a loop of them must not do that most of the time.
+#[derive(Default)]
+pub(super) struct CountPauses(Mutex<[Option<Instant>; DATABASES as usize]>);
+
+impl CountPauses {
+    async fn wait(&self, database: u8) {
+        let until = self.0.lock()[usize::from(database)];
+        if let Some(until) = until.filter(|until| *until > Instant::now()) {
+            sleep_until(until).await;
+        }
+    }
+
+    fn record(&self, database: u8, held: Duration) {
+        let until = Instant::now() + COUNT_PAUSE_MAX.min(held * COUNT_PAUSE_FACTOR);
+        let latest = &mut self.0.lock()[usize::from(database)];
+        *latest = (*latest).max(Some(until));
+    }
+}
+
 async fn database_size(state: &mut ConnectionState) -> Result<Value, OutcomeUnknown> {
-    let size = count_keys(state.server().gateway(), &state.call(), state.database()).await;
+    let size = count_keys(state.server(), &state.call(), state.database()).await;
     Ok(size.unwrap_or_else(error::reply))
 }
 
@@ -283,11 +320,14 @@ pub(super) async fn count_databases(
 
 /// Returns the number of keys of `database` that the caller may read. Before cluster version 3, it reflects
 /// all acknowledged writes but is not of one instant.
-async fn count_keys(gateway: &Gateway, call: &Call, database: u8) -> Result<Value, Error> {
+async fn count_keys(server: &Server, call: &Call, database: u8) -> Result<Value, Error> {
+    let gateway = server.gateway();
     let prefixes = readable_prefixes(&call.caller, database, b"")?;
+    server.count_pauses.wait(database).await;
     let counting = gateway.count_prefixes(call, database, prefixes.clone(), COUNTED_KEYS_MAX as u32);
-    if let Some(count) = Box::pin(counting).await? {
-        return Ok(number(count));
+    if let Some(counted) = Box::pin(counting).await? {
+        server.count_pauses.record(database, counted.held);
+        return Ok(number(counted.keys));
     }
     if prefixes != [database_prefix(database)] {
         let count = count_by_scan(gateway, call, prefixes, EXAMINED_KEYS_MAX).await?;

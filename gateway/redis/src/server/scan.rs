@@ -1,7 +1,7 @@
 //! `SCAN`: an iteration over the keys whose only state at the client is an integer.
 //!
-//! The iteration reads one shard after another, each in key order. Its position is a shard and the last key
-//! that it has read there. A key does not fit into an integer, so the node keeps it in a table:
+//! The iteration reads one shard after another, each in key order. Its position is a shard and the next key
+//! to read there. A key does not fit into an integer, so the node keeps it in a table:
 //!
 //! ```text
 //!   cursor = | position: 37 bits | pass: 2 bits | shard: 14 bits |
@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use flotilla_client::{ShardPage, ShardPosition};
 use flotilla_env::Random;
 use flotilla_gateway::{Call, Error};
 use flotilla_proto::v1::Entry;
@@ -35,7 +36,7 @@ use parking_lot::Mutex;
 use super::keyspace::{ListLimits, keys_request, list_at_one_instant};
 use super::{Server, answer, is, quote};
 use crate::commands::table::{Command, Flags, Handler};
-use crate::overlay::access::{name_of, readable_prefixes};
+use crate::overlay::access::readable_prefixes;
 use crate::overlay::glob::Glob;
 use crate::overlay::{Need, Overlay, Stop, Type};
 use crate::resp::error::{self, OutcomeUnknown};
@@ -50,16 +51,17 @@ const HASHED_PASS: u64 = (1 << PASS_BITS) - 1;
 const _: () = assert!(SHARDS_MAX.is_power_of_two());
 /// The number of unfinished iterations whose positions a node keeps. Each holds one key.
 const CURSORS_MAX: usize = 4096;
-/// The number of keys that one call examines without `COUNT`.
-const COUNT_DEFAULT: usize = 10;
+/// The number of keys that one call examines without `COUNT`. Redis takes 10, but here a call reads from a
+/// leader, which costs as much as hundreds of keys.
+const COUNT_DEFAULT: usize = 250;
 /// The most keys that one call examines, or in the [`HASHED_PASS`] returns.
 const COUNT_MAX: usize = 10_000;
 /// The total length of the keys at which a call ends its reply.
 const RETURNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The number of keys up to which the first call returns all of them, whatever `COUNT` says.
 const SINGLE_CALL_KEYS: usize = 100;
-/// The most shards that one call reads.
-const SHARDS_PER_CALL_MAX: usize = 16;
+/// The number of requests to leaders after which a call ends with the current shard.
+const REQUESTS_PER_CALL_MAX: usize = 16;
 
 pub(crate) const COMMANDS: &[Command] =
     &[Command::new("scan", -2, Handler::Async(|state, args| Box::pin(scan(state, args))))
@@ -70,19 +72,19 @@ fn encode_cursor(position: u64, pass: u64, shard: u32) -> u64 {
     (((position << PASS_BITS) | pass) << SHARD_BITS) | u64::from(shard)
 }
 
-/// The last keys of the unfinished iterations.
+/// The next keys of the unfinished iterations.
 #[derive(Default)]
 pub(super) struct Cursors(Mutex<CursorTable>);
 
 #[derive(Default)]
 struct CursorTable {
-    /// The sequence number and the last key of each cursor.
+    /// The sequence number and the next key of each cursor.
     by_cursor: BTreeMap<u64, (u64, Bytes)>,
     by_sequence: BTreeMap<u64, u64>,
 }
 
 impl Cursors {
-    /// Returns a new cursor for the keys of `shard` after `key`. If the table is full, the oldest is evicted.
+    /// Returns a new cursor for the keys of `shard` from `key` on. If the table is full, the oldest is evicted.
     fn insert(&self, random: &dyn Random, pass: u64, shard: u32, key: &[u8]) -> u64 {
         let mut table = self.0.lock();
         let cursor = loop {
@@ -124,10 +126,10 @@ struct Matches {
 
 impl Matches {
     /// Adds a copy of the key's name if it matches. A slice would keep the key's whole page in memory.
-    fn offer(&mut self, arguments: &Arguments, entry: &Entry) {
-        if let Some(name) = arguments.matching_name(entry) {
+    fn offer(&mut self, arguments: &Arguments, key: &[u8], collection: &str) {
+        if let Some(name) = arguments.matching_name(key, collection) {
             self.bytes += name.len();
-            self.keys.push(Value::Bulk(Bytes::copy_from_slice(&name)));
+            self.keys.push(Value::Bulk(Bytes::copy_from_slice(name)));
         }
     }
 }
@@ -171,9 +173,9 @@ impl Arguments {
     }
 
     /// Returns the name of the key if it passes `MATCH` and `TYPE`.
-    fn matching_name(&self, entry: &Entry) -> Option<Bytes> {
-        let name = name_of(&entry.key);
-        (self.collection.is_none_or(|it| it == entry.collection) && self.glob.matches(&name)).then_some(name)
+    fn matching_name<'k>(&self, key: &'k [u8], collection: &str) -> Option<&'k [u8]> {
+        let (_, name) = split_database(key).filter(|(database, _)| *database == self.database)?;
+        (self.collection.is_none_or(|it| it == collection) && self.glob.matches(name)).then_some(name)
     }
 }
 
@@ -237,7 +239,7 @@ async fn read_all(
         let page = gateway.scan_page(call, arguments.database, keys_request(prefix, limit)).await?;
         if !page.more {
             let mut matches = Matches::default();
-            page.entries.iter().for_each(|entry| matches.offer(arguments, entry));
+            page.entries.iter().for_each(|entry| matches.offer(arguments, &entry.key, &entry.collection));
             return Ok(Some(matches));
         }
         if page.entries.len() == limit {
@@ -250,7 +252,7 @@ async fn read_all(
         return Ok(None);
     }
     let limits = ListLimits { examined_keys: limit, keys: limit, bytes: 2 * RETURNED_BYTES_MAX };
-    let matches = |entry: &Entry| arguments.matching_name(entry).is_some();
+    let matches = |entry: &Entry| arguments.matching_name(&entry.key, &entry.collection).is_some();
     let keys = list_at_one_instant(gateway, &mut reader, limits, &matches).await?;
     Ok(keys.map(|keys| Matches { keys, bytes: 0 }))
 }
@@ -264,11 +266,11 @@ async fn read_shards(
 ) -> Result<(u64, Matches), Error> {
     let Arguments { database, cursor, count, .. } = arguments;
     let is_in_database = |key: &Bytes| split_database(key).is_some_and(|(own, _)| own == *database);
-    let after = server.cursors.get(*cursor).filter(is_in_database);
+    let key = server.cursors.get(*cursor).filter(is_in_database);
     let shard = u32::try_from(cursor % u64::from(SHARDS_MAX)).unwrap_or(0);
     let mut pass = (cursor >> SHARD_BITS) % (1 << PASS_BITS);
     let mut position = cursor >> (SHARD_BITS + PASS_BITS);
-    if pass < HASHED_PASS && position != 0 && after.is_none() {
+    if pass < HASHED_PASS && position != 0 && key.is_none() {
         pass += 1;
         position = 0;
     }
@@ -279,12 +281,21 @@ async fn read_shards(
         server,
         call,
         arguments,
-        after: after.unwrap_or_default(),
-        pass,
+        position: ShardPosition { shard, key: key.unwrap_or_default() },
         remaining: *count,
+        requests: 0,
         matches: Matches::default(),
     };
-    let next = reader.read_from(shard, prefixes).await?;
+    let shards = server.gateway().topology().registry.shards;
+    reader.read(prefixes, shards).await?;
+    let next = match reader.position {
+        position if position.shard >= shards => 0,
+        position if position.key.is_empty() => position.shard.into(),
+        position => {
+            let pass = if position.shard == shard { pass } else { 0 };
+            server.cursors.insert(&*server.gateway().env().random, pass, position.shard, &position.key)
+        }
+    };
     server.cursors.remove(*cursor);
     Ok((next, reader.matches))
 }
@@ -309,8 +320,9 @@ async fn read_by_hash(
         loop {
             let _memory = call.quota.acquire_memory(lowest.bytes + size_of_val(lowest.keys.as_slice()));
             let Some(page) = Box::pin(scan.next_page()).await? else { break };
-            for name in page.entries.iter().filter_map(|entry| arguments.matching_name(entry)) {
-                lowest.offer(&name);
+            for name in page.entries.iter().filter_map(|it| arguments.matching_name(&it.key, &it.collection))
+            {
+                lowest.offer(name);
             }
         }
     }
@@ -354,67 +366,53 @@ struct ShardReader<'a> {
     server: &'a Server,
     call: &'a Call,
     arguments: &'a Arguments,
-    /// The last key that was read in the current shard. It is empty at the shard's start.
-    after: Bytes,
-    /// The number of passes over the current shard that were abandoned.
-    pass: u64,
+    position: ShardPosition,
     /// The number of keys that the call may still examine.
     remaining: usize,
+    requests: usize,
     matches: Matches,
 }
 
 impl ShardReader<'_> {
-    /// Reads the keys with `prefixes` in the shards from `first` on. Returns the next cursor.
-    async fn read_from(&mut self, first: u32, prefixes: &[Bytes]) -> Result<u64, Error> {
-        let mut shards_max = SHARDS_PER_CALL_MAX;
-        let shards = self.server.gateway().topology().registry.shards;
+    /// Reads the keys with `prefixes` until the call is full or the `shards` end. The position always
+    /// advances, so it is never that of cursor 0.
+    async fn read(&mut self, prefixes: &[Bytes], shards: u32) -> Result<(), Error> {
+        let ends: Vec<Vec<u8>> = prefixes.iter().map(|prefix| prefix_end(prefix)).collect();
         // A prefix that contains a hashtag has keys in one shard only.
         let only_shards: Vec<_> =
-            prefixes.iter().map(|it| shard_of_range(it, &prefix_end(it), shards)).collect();
-        for shard in first..shards {
-            let is_here = |index: &usize| only_shards[*index].is_none_or(|only| only.get() == shard);
-            let here: Vec<usize> = (0..prefixes.len()).filter(is_here).collect();
-            if !here.is_empty() {
-                // The first shard is always read, so this is never cursor 0.
-                if shards_max == 0 || self.is_full() {
-                    return Ok(shard.into());
-                }
-                shards_max -= 1;
+            prefixes.iter().zip(&ends).map(|(prefix, end)| shard_of_range(prefix, end, shards)).collect();
+        while self.position.shard < shards {
+            let ShardPosition { shard, key } = self.position.clone();
+            let is_left = |index: &usize| {
+                only_shards[*index].is_none_or(|only| only.get() == shard)
+                    && (ends[*index].is_empty() || key < ends[*index])
+            };
+            let mut left = (0..prefixes.len()).filter(is_left).map(|index| &prefixes[index]);
+            let Some(prefix) = left.next() else {
+                self.position = ShardPosition { shard: shard + 1, key: Bytes::new() };
+                continue;
+            };
+            if self.is_full() || (self.requests >= REQUESTS_PER_CALL_MAX && key.is_empty()) {
+                break;
             }
-            for (position, index) in here.iter().enumerate() {
-                let has_more = self.read_prefix(ShardId(shard), &prefixes[*index]).await?;
-                if has_more || (self.is_full() && position + 1 < here.len()) {
-                    return Ok(self.server.cursors.insert(
-                        &*self.server.gateway().env().random,
-                        self.pass,
-                        shard,
-                        &self.after,
-                    ));
-                }
+            // Several prefixes are read one after another in each shard.
+            let end = if matches!(only_shards[..], [None]) { shards } else { shard + 1 };
+            let read =
+                self.server.gateway().keys_by_shard(self.call, prefix, shard..end, &key, self.remaining);
+            let ShardPage { rows, next } = Box::pin(read).await?;
+            self.requests += 1;
+            self.remaining = self.remaining.saturating_sub(rows.len());
+            for row in &rows {
+                let value_type = row.found.value_type;
+                let collection = if value_type.is_collection() { value_type.name() } else { "" };
+                self.matches.offer(self.arguments, &row.key, collection);
             }
-            self.after = Bytes::new();
-            self.pass = 0;
+            self.position = match left.next() {
+                Some(following) if next.shard > shard => ShardPosition { shard, key: following.clone() },
+                _ => next,
+            };
         }
-        Ok(0)
-    }
-
-    /// Reads the next keys with `prefix` in `shard` until the call is full. Returns whether more remain.
-    async fn read_prefix(&mut self, shard: ShardId, prefix: &Bytes) -> Result<bool, Error> {
-        let mut request = keys_request(prefix, self.remaining);
-        request.after = self.after.clone();
-        let mut scan =
-            self.server.gateway().scan_database(self.call, self.arguments.database, request)?.in_shard(shard);
-        while let Some(page) = Box::pin(scan.next_page()).await? {
-            self.remaining = self.remaining.saturating_sub(page.entries.len());
-            for entry in page.entries {
-                self.matches.offer(self.arguments, &entry);
-                self.after = entry.key;
-            }
-            if self.is_full() {
-                return Ok(page.more);
-            }
-        }
-        Ok(false)
+        Ok(())
     }
 
     fn is_full(&self) -> bool {

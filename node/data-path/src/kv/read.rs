@@ -37,6 +37,16 @@ impl CommandHandler {
         let result = self
             .read_unlocked(&routed.group, routed.contender(), query, routed.consistency, wait_deadline)
             .await;
+        self.reply_to_get(routed, get, result)
+    }
+
+    /// Counts a get in the load of its shard, and returns the reply for its `result`.
+    pub(super) fn reply_to_get(
+        &self,
+        routed: &RoutedCommand,
+        get: &Get,
+        result: Result<QueryResult, Reply>,
+    ) -> Reply {
         if let Ok(QueryResult::Reply(reply)) = &result
             && reply.is_outcome()
         {
@@ -90,12 +100,8 @@ impl CommandHandler {
         let read =
             PageRead { handler: self, group: &group, scan: &scan, contender, consistency, wait_deadline };
         match tokio::time::timeout(timeout(timeout_ms), Box::pin(read.run())).await {
-            Ok(Ok(mut page)) => {
+            Ok(Ok(page)) => {
                 self.record_scan(&scan, &page);
-                let bytes_max = if validation.with_large_values { usize::MAX } else { self.value_bytes_max };
-                for row in page.rows.iter_mut().filter(|row| row.value.len() > bytes_max) {
-                    row.omitted_bytes = std::mem::take(&mut row.value).len() as u64;
-                }
                 Ok(page)
             }
             Ok(Err(reply)) => Err(reply),
@@ -114,8 +120,8 @@ impl CommandHandler {
     fn record_scan(&self, scan: &ScanQuery, page: &ScanPage) {
         let counters = &self.context.loads.counters;
         let shards = self.context.topology.shard_count().max(1);
-        let requested = scan.shards.iter().copied();
-        counters.record_page(requested.filter(|shard| page.omitted_shards.binary_search(shard).is_err()));
+        let read = if page.read_shards.is_empty() { &scan.shards[..1] } else { &page.read_shards[..] };
+        counters.record_page(read.iter().copied());
         for row in &page.rows {
             counters.record_op(shard_of_key(&row.key, shards), &row.key, Access::Row, row.value.len());
         }

@@ -1,7 +1,9 @@
 //! The reads of a shard group, which do not go through the Raft log.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use flotilla_types::limits::{STREAMED_SCAN_RANGE_BYTES_MAX, STREAMED_SCAN_SHARDS_MAX};
+use flotilla_types::limits::{SCAN_ROWS_MAX, STREAMED_SCAN_RANGE_BYTES_MAX, STREAMED_SCAN_SHARDS_MAX};
 use flotilla_types::{ConfigNum, ShardId};
 
 use super::command::Write;
@@ -41,6 +43,15 @@ pub enum Query {
         part: Txn,
         /// The leader's Unix time in milliseconds, as in [`Query::Get`].
         now_ms: u64,
+    },
+    /// Reads several keys at one instant, unless that takes a [`Query::ReadTxn`], which costs more.
+    Gets {
+        /// The gets, on keys of any shards of the group.
+        gets: Arc<[super::Get]>,
+        /// The leader's Unix time in milliseconds, as in [`Query::Get`].
+        now_ms: u64,
+        /// The maximum size of all values.
+        bytes_max: usize,
     },
     /// Reads events from the change feeds of several shards.
     Changes(ChangesQuery),
@@ -115,6 +126,16 @@ pub struct ScanQuery {
     pub validation: Option<ScanValidation>,
     /// With `validation`, a prefix of all keys of the range. It must be the same for all pages of a scan.
     pub covering_prefix: Bytes,
+    /// If present, the shards are read one after another instead of being merged, and the first one from this
+    /// key on. The page then omits no shards, but has a [`ScanPage::next_shard`].
+    pub by_shard_from: Option<Bytes>,
+}
+
+impl ScanQuery {
+    /// Returns the number of rows at which the page ends.
+    pub fn rows_limit(&self) -> usize {
+        if self.rows_max == 0 { SCAN_ROWS_MAX } else { self.rows_max.min(SCAN_ROWS_MAX) }
+    }
 }
 
 /// The result of a [`Query`].
@@ -138,6 +159,8 @@ pub enum QueryResult {
     TxnEpoch(u64),
     /// The result of `ReadTxn`, with one element for each shard in ascending order.
     ReadTxn(Vec<ReadVote>),
+    /// The result of `Gets`: the reply to a transaction of them, or `None` if they need a `ReadTxn`.
+    Gets(Option<Reply>),
     /// The result of `Changes`, with one element for each requested shard.
     Changes(Vec<ShardChanges>),
     /// The result of `Scan`.
@@ -159,12 +182,16 @@ pub enum QueryResult {
 /// A page of a scan.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct ScanPage {
-    /// The rows, in ascending key order.
+    /// The rows, in ascending order of keys, or of shards and then keys.
     pub rows: Vec<ScanRow>,
     /// The first key of the next page, or `None` if the scan of the shards that this page covers is complete.
     pub next: Option<Bytes>,
     /// The requested shards that this page does not cover, in ascending order.
     pub omitted_shards: Vec<ShardId>,
+    /// In a scan by shard, the first shard that has not been read to its end. `next` is a key in it.
+    pub next_shard: Option<ShardId>,
+    /// The shards that the page covers and that are not empty, in ascending order.
+    pub read_shards: Vec<ShardId>,
     /// If requested, the key set of each shard that this page covers.
     pub key_sets: Vec<super::KeySet>,
     /// Bit N is set if one of those shards has keys in database N.
@@ -183,6 +210,25 @@ impl ScanRequest {
         let range_bytes = self.prefix.len() + self.start.len() + self.end.len() + self.cursor.len();
         range_bytes <= STREAMED_SCAN_RANGE_BYTES_MAX
             && self.shards.len() <= STREAMED_SCAN_SHARDS_MAX
+            && self.shard_bits.is_empty()
             && self.key_set_prefixes.is_empty()
+    }
+
+    /// Moves all shards but the first to `shard_bits`. They must ascend.
+    pub fn pack_shards(&mut self) {
+        let Some(last) = self.shards.last() else { return };
+        let mut bits = vec![0_u8; *last as usize / 8 + 1];
+        self.shards.drain(1..).for_each(|shard| bits[shard as usize / 8] |= 1 << (shard % 8));
+        self.shard_bits = bits.into();
+    }
+
+    /// Returns the shards in `shards` and in `shard_bits`.
+    pub fn all_shards(&self) -> Vec<ShardId> {
+        let mut shards = Vec::with_capacity(self.shards.len() + 8 * self.shard_bits.len());
+        shards.extend(self.shards.iter().copied().map(ShardId));
+        for (first, byte) in (0_u32..).step_by(8).zip(&self.shard_bits[..]) {
+            shards.extend((0..8).filter(|bit| byte & (1 << bit) != 0).map(|bit| ShardId(first + bit)));
+        }
+        shards
     }
 }

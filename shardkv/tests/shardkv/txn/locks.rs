@@ -163,6 +163,27 @@ fn page_ends_before_a_locked_key_of_any_of_its_shards() {
 }
 
 #[test]
+fn page_by_shard_ends_before_a_shard_whose_only_key_is_being_created() {
+    let mut fixture = Fixture::new();
+    fixture.write(put(A, b"", 0));
+    fixture.committed(ops(vec![get(A), put(B, b"", 0), get(P)]));
+    fixture.move_to([1, 1, 3]);
+    let mut scan = |first: u32, from: &[u8]| {
+        let shards = (first..2).map(ShardId).collect();
+        let scan = ScanQuery { shards, by_shard_from: Some(to_bytes(from)), ..ScanQuery::default() };
+        match fixture.serving(0).leader.query(Query::Scan { scan, now_ms: 0 }) {
+            QueryResult::Page(page) => Some((page.rows.len(), page.next_shard, page.next)),
+            QueryResult::Locked(_) => None,
+            other => panic!("expected a page or a lock: {other:?}"),
+        }
+    };
+    assert_eq!(scan(0, b""), Some((1, Some(ShardId(1)), None)));
+    assert_eq!(scan(1, b""), Some((0, Some(ShardId(1)), Some(to_bytes(B)))));
+    assert_eq!(scan(1, B), None);
+    assert_eq!(scan(1, b"{c}c"), Some((0, None, None)));
+}
+
+#[test]
 fn page_of_the_longest_locked_key_continues_at_a_valid_key() {
     let mut fixture = Fixture::new();
     let longest = [b"{b}".as_slice(), &[0xff; KEY_BYTES_MAX - 3]].concat();

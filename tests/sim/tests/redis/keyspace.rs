@@ -57,7 +57,12 @@ impl Connection {
     }
 
     async fn keys(&mut self, pattern: &str) -> Vec<String> {
-        let header = self.run(&format!("KEYS {pattern}")).await;
+        self.send(&format!("KEYS {pattern}")).await;
+        self.read_keys().await
+    }
+
+    async fn read_keys(&mut self) -> Vec<String> {
+        let header = self.read_line().await;
         let count = header.strip_prefix('*').unwrap_or_else(|| panic!("KEYS has failed: {header}"));
         let mut keys = Vec::new();
         for _ in 0..count.parse::<usize>().expect("a length") {
@@ -471,28 +476,107 @@ fn dbsize_counts_a_collection_once_and_omits_expired_keys() {
     });
 }
 
+/// Runs `command` on node 1 five times, beside a writer on node 2. Returns the duration of the slowest write.
+async fn slowest_beside(world: &Arc<World>, command: &str, create: fn(usize) -> String) -> Duration {
+    let is_done = Cell::new(false);
+    let read = async {
+        let mut connection = Connection::open(world, 1).await;
+        for _ in 0..5 {
+            let reply = connection.run(command).await;
+            assert!(!reply.starts_with('-'), "{command}: {reply}");
+        }
+        is_done.set(true);
+    };
+    tokio::join!(slowest_write(world, &is_done, 0, create), read).0
+}
+
 #[test]
-fn loop_of_dbsize_in_one_group_makes_no_writer_wait() {
+fn loop_of_dbsize_makes_no_writer_wait() {
+    const DELAY: Duration = Duration::from_millis(50);
     scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
         Box::pin(scripted::place_leader(&world, &client, 1, 2)).await;
         // A writer creates a key during each of the reader's requests.
-        world.net.degrade(1, 2, Duration::from_millis(50), 0);
-        let mut reader = Connection::open(&world, 1).await;
-        reader.size().await;
-        let creations: [fn(usize) -> String; 2] =
-            [|step| format!("SET a{step} v"), |step| format!("SET b{step} v EX 60")];
-        for create in creations {
-            let before = scripted::messages(&world, "Scan");
-            let is_done = Cell::new(false);
-            let read = async {
-                for _ in 0..5 {
-                    reader.size().await;
-                }
-                is_done.set(true);
-            };
-            tokio::join!(slowest_write(&world, &is_done, 0, create), read);
-            // Writers wait only for a hold, which would take further requests.
-            assert_eq!(scripted::messages(&world, "Scan") - before, 2 * 5);
+        world.net.degrade(1, 2, DELAY, 0);
+        assert!(slowest_beside(&world, "DBSIZE", |step| format!("SET a{step} v")).await < DELAY);
+        assert!(slowest_beside(&world, "DBSIZE", |step| format!("SET b{step} v EX 60")).await < DELAY);
+        assert!(slowest_beside(&world, "KEYS *x", |step| format!("SET c{step} v")).await < DELAY);
+        // The control: a listing of several pages does make them wait.
+        let puts = (0..FILLERS).fold(Ops::new(), |ops, n| ops.put(format!("m{n}"), "v"));
+        client.txn(puts).await.expect("the writes");
+        assert!(slowest_beside(&world, "KEYS *x", |step| format!("SET d{step} v")).await > DELAY);
+    });
+}
+
+#[test]
+fn loop_of_dbsize_across_groups_leaves_writers_most_of_their_throughput() {
+    let plan = scripted::plan(3, 2, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
+    scripted::with_cluster(plan, async |world, client| {
+        scripted::converge(&world, &client).await;
+        for gid in [1, 2] {
+            Box::pin(scripted::place_leader(&world, &client, gid, 2)).await;
         }
+        world.net.degrade(1, 2, Duration::from_millis(5), 0);
+        let mut writer = Connection::open(&world, 2).await;
+        let mut reader = Connection::open(&world, 1).await;
+        let mut writes_beside = async |command: &str| {
+            let end = Instant::now() + Duration::from_secs(4);
+            let write = async {
+                let mut writes = 0;
+                while Instant::now() < end {
+                    assert_eq!(writer.run(&format!("SET k{writes} v")).await, "+OK");
+                    assert_eq!(writer.run(&format!("DEL k{writes}")).await, ":1");
+                    sleep(Duration::from_millis(2)).await;
+                    writes += 1;
+                }
+                writes
+            };
+            let read = async {
+                while Instant::now() < end {
+                    let reply = reader.run(command).await;
+                    assert!(!reply.starts_with('-'), "{command}: {reply}");
+                    sleep(Duration::from_millis(1)).await;
+                }
+            };
+            tokio::join!(write, read).0
+        };
+        let alone = writes_beside("EXISTS x").await;
+        let counted = writes_beside("DBSIZE").await;
+        let listed = writes_beside("KEYS *x").await;
+        assert!(counted * 100 > alone * 90, "{counted} writes beside DBSIZE, and {alone} without");
+        assert!(listed * 100 < alone * 75, "the control: {listed} writes beside KEYS, and {alone} without");
+    });
+}
+
+#[test]
+fn scan_of_many_shards_takes_few_calls_and_returns_each_key_once() {
+    let plan = scripted::plan(3, 600, vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])]);
+    scripted::with_cluster(plan, async |world, client| {
+        scripted::converge(&world, &client).await;
+        let mut keys: Vec<String> = (0..400).map(|n| format!("k{n}")).collect();
+        client
+            .txn(keys.iter().fold(Ops::new(), |ops, key| ops.put(key.clone(), "v")))
+            .await
+            .expect("the writes");
+        keys.sort();
+        let mut connection = Connection::open(&world, 1).await;
+        for (options, calls_max) in [("", 3), ("COUNT 7", 59), ("MATCH k* TYPE string COUNT 150", 4)] {
+            let mut cursor = "0".to_owned();
+            let mut found = Vec::new();
+            for call in 1.. {
+                assert!(call <= calls_max, "SCAN {options} has {} keys after {calls_max} calls", found.len());
+                assert_eq!(connection.run(&format!("SCAN {cursor} {options}")).await, "*2");
+                connection.read_line().await;
+                cursor = connection.read_line().await;
+                found.extend(connection.read_keys().await);
+                if cursor == "0" {
+                    break;
+                }
+            }
+            found.sort();
+            assert_eq!(found, keys, "SCAN {options}");
+        }
+        assert_eq!(client.count("k").await.expect("a count"), 400);
+        assert_eq!(Box::pin(client.delete_prefix("k")).await.expect("a deletion"), 400);
+        assert_eq!(connection.size().await, 0);
     });
 }

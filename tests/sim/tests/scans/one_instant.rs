@@ -77,11 +77,11 @@ fn gateway_reads_large_values_at_the_instant_of_their_keys() {
     simulate(async |world, client| {
         let channel = world.client_env(9).network.connect(&address(1), ConnectionClass::Client);
         let mut gateway = KvClient::new(channel.expect("a valid address"));
-        // The second prefix is in one shard.
-        for prefix in ["copy", "{copy}"] {
+        // A hashtag is in one shard. A leader includes the smaller values in its page, and omits the others.
+        for (prefix, bytes) in [("copy", 5000), ("{copy}", 5000), ("large", 132_000), ("{large}", 132_000)] {
             let write = |_, step: usize| {
-                (0..COPIES)
-                    .fold(Ops::new(), |ops, n| ops.put(format!("{prefix}{n}"), format!("{step:05000}")))
+                let value = bytes::Bytes::from(format!("{step:010}").repeat(bytes / 10));
+                (0..COPIES).fold(Ops::new(), |ops, n| ops.put(format!("{prefix}{n}"), value.clone()))
             };
             client.txn(write(0, 0)).await.expect("the writes");
             let read = async {
@@ -90,7 +90,7 @@ fn gateway_reads_large_values_at_the_instant_of_their_keys() {
                         v1::ScanRequest { prefix: prefix.into(), limit: COPIES as u64, ..Default::default() };
                     let mut pages = gateway.scan(request).await.expect("a stream").into_inner();
                     let page = pages.message().await.expect("a page").expect("keys");
-                    let steps: Vec<_> = page.entries.iter().map(|entry| entry.value.slice(4990..)).collect();
+                    let steps: Vec<_> = page.entries.iter().map(|entry| entry.value.slice(..10)).collect();
                     assert!(!page.more && steps == vec![steps[0].clone(); COPIES], "{steps:?}");
                 }
             };
