@@ -183,7 +183,7 @@ soak: bootstrap ## simulate mutants, the fault matrix, then seeds for SOAK_MINUT
 chaos: lab ## inject faults into real processes, as root; FLAGS go to `flotilla-lab chaos`
 	@$(FLOTILLA)-lab chaos $(FLAGS)
 
-bench: bootstrap ## run the benchmarks and draw their plots; see scripts/bench.sh
+bench: bootstrap ## measure all features beside etcd and Valkey, and run the other benchmarks; see scripts/bench.sh
 	@scripts/dist-build.sh $(TARGET) $(PROGRAMS)
 	@scripts/bench.sh $(TARGET)/dist/flotilla
 

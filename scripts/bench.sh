@@ -4,28 +4,21 @@
 #
 #   scripts/bench.sh [path of the flotilla binary]
 #
-# BENCH_PARTS selects the parts (default: all but collections, scaling and balancing; two hours, 20 GB of disk):
+# BENCH_PARTS selects the parts (default: all but scaling and balancing; two hours, 20 GB of disk):
 #
-#   comparison   puts, gets and scans on the default cluster, beside three etcd members and one Redis server
+#   features     server CPU for each operation in each interface, beside etcd or Valkey: `flotilla-lab bench features`
 #   groups       idle cost, puts and gets with 256 shards in different numbers of groups
-#   ycsb         the YCSB workloads A to F on the same three systems
+#   ycsb         the YCSB workloads A to F, beside three etcd members and one Redis server
 #   large        one long run with several times more data than a node's memory limit
-#   transactions transactions beside puts and gets on the same systems, and the cost of watchers
-#   gateway      puts and gets through plain gRPC (flotilla.v1.Kv), beside etcd
 #   distance     puts and gets with a delay between the nodes, beside etcd
 #   scaling      puts, transactions and gets on 3, 6 and 9 nodes with equal CPU limits, beside etcd
 #   balancing    throughput and moves while 6 such nodes spread hot shards that start in one group
 #   moves        shard moves in a cluster of nine groups
-#   locks        hand-overs and the longest wait of eight contenders for one lock, beside etcd
-#   redis        the Redis protocol: SET with and without pipelines, and a script beside four INCR loops
-#   queues       a hot list, blocked workers and BullMQ through all nodes, beside one node and a replicated Valkey
-#   collections  lists, hashes, sorted sets and BullMQ, beside a replicated Valkey and Kvrocks
-#   k6           puts and gets through plain gRPC beside etcd, with Grafana's k6 as the load generator
 #   backup       the cost of continuous backup, and the write pauses of a backup and a cutover; needs jq and curl
 #
-# Each of the first nine saves its raw results as PART.json, draws PART.svg and prints a table for the page.
-# `flotilla-lab bench plot FILE...` does the last two again without measuring. scripts/tool.sh provides the
-# peers. The other parts only print their results.
+# `features` saves its table as features.txt, and `moves` and `backup` only print their results. Each of the others
+# saves its raw results as PART.json, draws PART.svg and prints a table. `flotilla-lab bench plot FILE...` does the
+# last two again without measuring. scripts/tool.sh provides the peers.
 #
 # The script refuses a development build, runs shorter than 10 seconds, and a host that is busy before or
 # after a part. If BENCH_RESULTS is another directory than the wiki's, it only warns.
@@ -33,13 +26,15 @@
 #   BENCH_RESULTS         directory for results and plots (default: wiki/performance)
 #   BENCH_DIR             directory for data; not on tmpfs (default: cargo's target directory)
 #   BENCH_BASE_PORT       first port; the script uses 400 for each cluster (default: 17100)
-#   BENCH_PEERS           systems to compare with; "" for none (default: "etcd redis")
-#   BENCH_ETCD            etcd's binary (default: that of scripts/tool.sh)
-#   BENCH_SECONDS         length of each run, except in `large` and `balancing` (default: 10)
+#   BENCH_PEERS           systems to compare with; "" for none; `features` takes both or none (default: "etcd redis")
+#   BENCH_ETCD            etcd's binary, except in `features` (default: that of scripts/tool.sh)
+#   BENCH_SECONDS         length of each run, except in `features`, `large` and `balancing` (default: 10)
 #   BENCH_WARM_UP         unmeasured load before each run (default: 1s)
 #   BENCH_ROUNDS          runs per system and workload; the median is reported (default: 3)
-#   BENCH_OPS             comparison, gateway, distance: workloads (default: put,get; comparison adds scan)
-#   BENCH_CLIENTS         the same parts: client counts (default: 1,16,64,256; 16,64 in distance)
+#   BENCH_ROWS            features: names of rows, in which * stands for any text (default: *)
+#   BENCH_ROW_TIME        features: length of each run (default: 2s)
+#   BENCH_OPS             distance: workloads (default: put,get)
+#   BENCH_CLIENTS         distance: client counts (default: 16,64)
 #   BENCH_ROUND_TRIPS     distance: round-trip times between the nodes (default: 2ms,20ms)
 #   BENCH_GROUPS          groups: numbers of groups (default: 1,8,32,128)
 #   BENCH_IDLE_SECONDS    groups: time to settle, and then length of the idle measurement (default: 10)
@@ -47,11 +42,8 @@
 #   BENCH_LARGE_KEYS      large: number of keys, with values of 1 KiB (default: 1000000)
 #   BENCH_LARGE_MEMORY    large: memory limit of each node (default: 256MiB)
 #   BENCH_LARGE_SECONDS   large: length of the run (default: 600)
-#   BENCH_WATCHERS        transactions: number of watchers (default: 1000)
 #   BENCH_MOVES           moves: number of moves (default: 4)
 #   BENCH_SHARD_BYTES     moves: size of the moving shard (default: 100MB)
-#   BENCH_HOLDS           locks: times for which a contender holds the lock (default: 0,50ms)
-#   BENCH_ELEMENTS        collections: size of the large ones, a multiple of 1000 (default: 1000000)
 #   BENCH_BACKUP_MB       backup: size of the data in MB; the disk needs ten times as much (default: 2000)
 #   BENCH_BACKUP_MEMORY   backup: memory limit of each of the six nodes (default: 512MiB)
 #   BENCH_BACKUP_RATE     backup: puts per second during the cutover and the lighter backups (default: 1000)
@@ -65,9 +57,8 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/dist/flotilla}
-readonly ALL_PARTS="comparison groups ycsb large transactions gateway distance moves locks redis queues k6 \
-backup collections scaling balancing"
-readonly PARTS=${BENCH_PARTS:-${ALL_PARTS% collections *}} PEERS=${BENCH_PEERS-etcd redis}
+readonly ALL_PARTS="features groups ycsb large distance moves backup scaling balancing"
+readonly PARTS=${BENCH_PARTS:-${ALL_PARTS% scaling *}} PEERS=${BENCH_PEERS-etcd redis}
 readonly RESULTS=${BENCH_RESULTS:-wiki/performance} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
 readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=400
 readonly RUN_SECONDS_MIN=10 BUSY_PERCENT_MAX=20
@@ -80,7 +71,7 @@ readonly PEER_OFFSET=300 PROXY_OFFSET=350
 readonly ETCD_BASE=$((BASE + PORTS_PER_CLUSTER))
 readonly ETCD_ENDPOINTS=127.0.0.1:$((ETCD_BASE + 1)),$((ETCD_BASE + 2)),$((ETCD_BASE + 3))
 readonly REDIS_PORT=$((ETCD_BASE + 21))
-readonly DEFAULT_CLUSTER="3 nodes; default settings, with 64 shards in 2 groups"
+readonly TWO_GROUPS="3 nodes; default settings, except for 2 groups; 64 shards"
 
 log() { echo "bench: $*" >&2; }
 fail() {
@@ -164,9 +155,9 @@ start_cluster() {
     }
 }
 
-# describe_flotilla TEXT [TARGET]: adds Flotilla's version and configuration to the results' description.
+# describe_flotilla TEXT: adds Flotilla's version and configuration to the results' description.
 describe_flotilla() {
-    descriptions+=(--describe "${2:-flotilla}=$("$FLOTILLA" --version), $PROFILE profile; $1; each group has \
+    descriptions+=(--describe "flotilla=$("$FLOTILLA" --version), $PROFILE profile; $1; each group has \
 3 replicas, and a quorum fsyncs every write before it is acknowledged")
 }
 
@@ -244,22 +235,14 @@ add_etcd() {
     targets+=,etcd
 }
 
-# compare_with_peers SUBCOMMAND [FLAG...]: starts the default cluster and the peers, and measures them.
-compare_with_peers() {
-    local targets=flotilla
-    start_cluster 0
-    describe_flotilla "$DEFAULT_CLUSTER"
-    if has_peer etcd; then add_etcd; fi
-    if has_peer redis; then
-        start_redis
-        targets+=,redis
-    fi
-    measure "$1" --target "$targets" --etcd "$ETCD_ENDPOINTS" --redis "127.0.0.1:$REDIS_PORT" \
-        --disk "$dir" "${TIMING[@]}" "${@:2}"
-}
-
-run_comparison() {
-    compare_with_peers matrix --ops "${BENCH_OPS:-put,get,scan}" --clients "${BENCH_CLIENTS:-1,16,64,256}"
+run_features() {
+    local table=$PARENT/bench-features.txt flags=()
+    [ -n "$PEERS" ] || flags=(--no-peer)
+    "$FLOTILLA-lab" bench features "${BENCH_ROWS:-*}" --binary "$FLOTILLA" --dir "$dir" --base-port "$BASE" \
+        --duration "${BENCH_ROW_TIME:-2s}" --rounds "$ROUNDS" "${flags[@]}" | tee "$table"
+    echo "- $PROFILE profile" >>"$table"
+    require_idle_host
+    mv "$table" "$RESULTS/features.txt"
 }
 
 run_groups() {
@@ -276,37 +259,24 @@ run_groups() {
 }
 
 run_ycsb() {
-    compare_with_peers matrix --ops ycsb-a,ycsb-b,ycsb-c,ycsb-d,ycsb-e,ycsb-f --clients 64 \
-        --keys "${BENCH_YCSB_KEYS:-1000000}"
+    local targets=flotilla
+    start_cluster 0 --groups 2
+    describe_flotilla "$TWO_GROUPS"
+    if has_peer etcd; then add_etcd; fi
+    if has_peer redis; then
+        start_redis
+        targets+=,redis
+    fi
+    measure matrix --target "$targets" --etcd "$ETCD_ENDPOINTS" --redis "127.0.0.1:$REDIS_PORT" --disk "$dir" \
+        "${TIMING[@]}" --ops ycsb-a,ycsb-b,ycsb-c,ycsb-d,ycsb-e,ycsb-f --clients 64 --keys "${BENCH_YCSB_KEYS:-1000000}"
 }
 
 run_large() {
     local memory=${BENCH_LARGE_MEMORY:-256MiB}
-    FLOTILLA_MEMORY_LIMIT_BYTES=$memory start_cluster 0
+    FLOTILLA_MEMORY_LIMIT_BYTES=$memory start_cluster 0 --groups 2
     describe_flotilla "3 nodes; \`--memory-limit-bytes $memory\`, with 64 shards in 2 groups"
     measure large --dir "$dir/flotilla-0" --keys "${BENCH_LARGE_KEYS:-1000000}" --value-size 1KiB \
         --duration "${BENCH_LARGE_SECONDS:-600}" --warm-up "$WARM_UP"
-}
-
-run_transactions() {
-    # The peers use the ports of cluster 1.
-    start_cluster 2
-    compare_with_peers transactions --watched-cluster "$FLOTILLA_ENDPOINTS" \
-        --watchers "${BENCH_WATCHERS:-1000}"
-}
-
-# measure_puts_and_gets CLIENTS: compares the caller's $targets.
-measure_puts_and_gets() {
-    measure matrix --target "$targets" --etcd "$ETCD_ENDPOINTS" --disk "$dir" "${TIMING[@]}" \
-        --ops "${BENCH_OPS:-put,get}" --clients "${BENCH_CLIENTS:-$1}"
-}
-
-run_gateway() {
-    local targets=gateway
-    start_cluster 0
-    describe_flotilla "$DEFAULT_CLUSTER; the connections are spread over all nodes" gateway
-    if has_peer etcd; then add_etcd; fi
-    measure_puts_and_gets 1,16,64,256
 }
 
 # start_proxies ROUND_TRIP: starts a delaying proxy for each peer port of clusters 0 and 1.
@@ -318,7 +288,7 @@ start_proxies() {
     done
 }
 
-# Starts the default cluster with nodes that advertise their proxies, which `flotilla up` cannot do.
+# Starts two groups on nodes that advertise their proxies, which `flotilla up` cannot do.
 start_distant_cluster() {
     local node controllers="" proxies=$((BASE + PROXY_OFFSET))
     for node in 1 2 3; do controllers+=${controllers:+,}$node=127.0.0.1:$((proxies + node)); done
@@ -342,9 +312,10 @@ run_distance() {
         descriptions=() targets=flotilla
         start_proxies "$round_trip"
         start_distant_cluster
-        describe_flotilla "$DEFAULT_CLUSTER; a proxy adds $round_trip to round trips between nodes, also for etcd"
+        describe_flotilla "$TWO_GROUPS; a proxy adds $round_trip to round trips between nodes, also for etcd"
         if has_peer etcd; then add_etcd "$PROXY_OFFSET"; fi
-        part=distance-$round_trip measure_puts_and_gets 16,64
+        part=distance-$round_trip measure matrix --target "$targets" --etcd "$ETCD_ENDPOINTS" --disk "$dir" \
+            "${TIMING[@]}" --ops "${BENCH_OPS:-put,get}" --clients "${BENCH_CLIENTS:-16,64}"
     done
 }
 
@@ -353,67 +324,11 @@ run_moves() {
     "$FLOTILLA-lab" bench move --moves "${BENCH_MOVES:-4}" --shard-bytes "${BENCH_SHARD_BYTES:-100MB}"
 }
 
-run_locks() {
-    local holds=${BENCH_HOLDS:-0,50ms} hold targets=flotilla,gateway
-    start_cluster 0
-    if has_peer etcd; then add_etcd; fi
-    for hold in ${holds//,/ }; do
-        for _ in $(seq "$ROUNDS"); do
-            "$FLOTILLA-lab" bench locks --target "$targets" --etcd "$ETCD_ENDPOINTS" --hold "$hold" \
-                --duration "$RUN_SECONDS"
-        done
-    done
-}
-
-# print_ratio TITLE [FORMAT]: reads two rates for each round, and prints those of the round with the median ratio.
+# print_ratio TITLE: reads two rates for each round, and prints those of the round with the median ratio.
 print_ratio() {
-    awk '{ print $1 / $2, $1, $2 }' | sort -g | awk -v title="$1" -v format="${2:-%.0f/s}" '
-        { rounds[NR] = sprintf(format " and " format ", ratio %.2f", $2, $3, $1) }
+    awk '{ print $1 / $2, $1, $2 }' | sort -g | awk -v title="$1" '
+        { rounds[NR] = sprintf("%.0f/s and %.0f/s, ratio %.2f", $2, $3, $1) }
         END { if (NR) print title ": " rounds[int((NR + 1) / 2)] }'
-}
-
-# redis_rate NODE ARGUMENT...: prints the commands per second of redis-benchmark, which fails at any error.
-redis_rate() {
-    "$(scripts/tool.sh redis-benchmark)" -p $((BASE + 200 + $1)) --csv --duration "$RUN_SECONDS" "${@:2}" |
-        awk -F '","' 'END { print $2 }'
-}
-
-run_redis() {
-    local sets=(-c 64 -d 256 -r 10000 -t set) first second
-    local script="return redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1)"
-    start_cluster 0
-    for _ in $(seq "$ROUNDS"); do
-        first=$(redis_rate 1 -P 16 "${sets[@]}")
-        second=$(redis_rate 1 "${sets[@]}")
-        echo "$first $second"
-    done | print_ratio "SET with and without -P 16"
-    # The loops use another node, so that they cannot share the script's commits.
-    for _ in $(seq "$ROUNDS"); do
-        redis_rate 2 -c 4 INCR counter >"$dir/loops" &
-        first=$(redis_rate 1 -c 1 EVAL "$script" 1 counter)
-        wait $!
-        echo "$first $(awk '{ print $1 / 4 }' "$dir/loops")"
-    done | print_ratio "a script and one of four INCR loops on its key"
-}
-
-# k6_rate SYSTEM INDEX OP: prints a cluster's operations per second under k6, which fails at any error.
-k6_rate() {
-    "$(scripts/tool.sh k6)" run --quiet --no-usage-report --address "" --vus 64 --duration "${RUN_SECONDS}s" \
-        --env "SYSTEM=$1" --env "ENDPOINTS=$(endpoints "$2" 3)" --env "OP=$3" scripts/k6/kv.js
-}
-
-run_k6() {
-    local op first second
-    has_peer etcd || { log "k6 is skipped, because BENCH_PEERS lacks etcd" && return; }
-    start_cluster 0
-    start_etcd 1 3
-    for op in put get; do
-        for _ in $(seq "$ROUNDS"); do
-            first=$(k6_rate flotilla 0 "$op")
-            second=$(k6_rate etcd 1 "$op")
-            echo "$first $second"
-        done | print_ratio "$op on Flotilla and on etcd (k6, 64 connections over all nodes, 1,024 keys)"
-    done
 }
 
 # on INDEX ARGUMENT...: runs flotilla against a cluster, with JSON output.
@@ -531,8 +446,8 @@ run_backup() {
     hash jq curl || fail "the part backup needs jq and curl: install them"
     FLOTILLA_BACKUP_DIRS=$(realpath "$dir/backups")
     mkdir "$FLOTILLA_BACKUP_DIRS"
-    start_cluster 0
-    start_cluster 1
+    start_cluster 0 --groups 2
+    start_cluster 1 --groups 2
     start_continuous_backup small
     compare_continuous puts
     compare_continuous "transactions on 16 keys" --op txn --keys 16
@@ -549,7 +464,7 @@ run_backup() {
     measure_pauses "of $megabytes MB at full load"
 
     start_continuous_backup large
-    start_cluster 2 --shards 256
+    start_cluster 2 --shards 256 --groups 2
     on 2 restore --follow "$FLOTILLA_BACKUP_DIRS/large" >/dev/null
     start_load 0 --duration "$RUN_SECONDS"
     sample_point_ages
@@ -581,64 +496,6 @@ limit_cpu() {
         fail "$cgroup has no CPU controller: set BENCH_CGROUP to a cgroup whose children have one"
     fi
     echo "$1" >"$cgroup/cgroup.procs"
-}
-
-start_redis_with_replicas() {
-    local valkey replica
-    valkey=$(scripts/tool.sh redis-server)
-    start_redis
-    mkdir "$dir"/redis-{1,2}
-    for replica in 1 2; do
-        "$valkey" --bind 127.0.0.1 --port $((REDIS_PORT + replica)) --dir "$dir/redis-$replica" --save "" \
-            --appendonly yes --appendfsync always --replicaof 127.0.0.1 "$REDIS_PORT" >"$dir/redis-$replica.log" &
-        pids+=($!)
-    done
-}
-
-# compare_queues WORKLOAD PORT TITLE [FORMAT]: compares clients on all nodes of cluster 0 with clients on PORT.
-compare_queues() {
-    "$(scripts/tool.sh node)" scripts/bench-collections.js "$RUN_SECONDS" "$ROUNDS" "$1" \
-        "Flotilla=$(seq -s , $((BASE + 201)) $((BASE + 203)))" "port $2=$2" | print_ratio "${@:3}"
-}
-
-# Makes node 1 the leader of the keys with the hashtag {queue}, which are in shard 50 of 64.
-lead_queue_on_node_1() {
-    retry flotilla "$FLOTILLA" ctl move 50 1 --wait
-    retry flotilla "$FLOTILLA" ctl transfer-leader 1 1
-    retry flotilla "$FLOTILLA" ctl transfer-leader 2 2
-}
-
-run_queues() {
-    local leader=$((BASE + 201)) title="a list with 63 clients, through three nodes and through its leader"
-    start_cluster 0
-    start_redis_with_replicas
-    lead_queue_on_node_1
-    compare_queues list "$leader" "$title"
-    compare_queues delay "$leader" "median delay of 140 jobs/s for 300 blocked workers, on three nodes and on one" \
-        "%.1f ms"
-    compare_queues bullmq "$REDIS_PORT" "BullMQ through all nodes, and on Valkey with two replicas"
-    stop_servers
-    start_proxies 20ms
-    start_distant_cluster
-    lead_queue_on_node_1
-    compare_queues list "$leader" "$title, with 20 ms between the nodes"
-}
-
-run_collections() {
-    local cli kvrocks node port=$((BASE + 201)) kvrocks_port=$((REDIS_PORT + 3))
-    cli=$(scripts/tool.sh redis-cli)
-    kvrocks=$(scripts/tool.sh kvrocks)
-    node=$(scripts/tool.sh node)
-    start_cluster 0
-    start_redis_with_replicas
-    mkdir "$dir/kvrocks"
-    "$kvrocks" --bind 127.0.0.1 --port "$kvrocks_port" --dir "$dir/kvrocks" --rocksdb.write_options.sync yes \
-        >"$dir/kvrocks.log" 2>&1 &
-    pids+=($!)
-    retry kvrocks "$cli" -p "$kvrocks_port" ping
-    "$node" scripts/bench-collections.js "$RUN_SECONDS" "$ROUNDS" "${BENCH_ELEMENTS:-1000000}" \
-        "Flotilla through one node=$port" "through all nodes=$port,$((port + 1)),$((port + 2))" \
-        "Valkey with WAITAOF=$REDIS_PORT" "Kvrocks=$kvrocks_port"
 }
 
 run_scaling() {

@@ -33,11 +33,10 @@ declare -rA RECIPES=(
     [docker-compose]="from_conda_forge docker-compose==5.5.1"
     [eslint]="install_eslint nodejs==22.22.3 eslint@10.17.0 @eslint/js@10.0.1 globals@17.16.0"
     [etcd]="install_etcd"
+    [etcdctl]="install_etcd etcd-client"
     [grpcurl]="from_conda_forge grpcurl==1.9.3"
     [haproxy]="install_haproxy liblua5.3-0 libopentracing-c-wrapper0 libopentracing1"
     [helm]="from_conda_forge kubernetes-helm==4.2.0"
-    [k6]="from_conda_forge k6==1.2.3"
-    [kvrocks]="from_conda_forge kvrocks==2.14.0"
     # This must be the version of LLVM that `rustc -vV` prints.
     [llvm-profdata]="from_conda_forge llvm-tools==22.1.2"
     [node]="install_node nodejs==22.22.3 bullmq@6.9.0 ioredis@6.2.0"
@@ -88,16 +87,17 @@ from_debian() (
     ln -sfn usr/bin "$DIR/bin" && rm -rf "$DIR/apt"
 )
 
-# The Debian mirror of this host also serves the suite testing, whose etcd needs nothing but the C library.
+# install_etcd [PACKAGE]: the Debian mirror of this host also serves the suite testing, whose etcd needs
+# nothing but the C library.
 install_etcd() (
     have apt-get && mkdir -p "$DIR/apt/lists/partial" && cd "$DIR/apt" || exit
     mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' | grep '/debian/$' | head -n 1)
     echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror testing main" >testing.list
     own=(-qq -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD" -o "APT::Sandbox::User=$(id -un)"
         -o "Dir::Etc::SourceList=$PWD/testing.list" -o Dir::Etc::SourceParts=- -o Acquire::Languages=none)
-    apt-get "${own[@]}" update && apt-get "${own[@]}" download etcd-server/testing || exit
-    dpkg-deb -x etcd-server_*.deb "$DIR" && ln -sfn usr/bin "$DIR/bin" && rm -rf "$DIR/apt" &&
-        "$DIR/bin/etcd" --version
+    apt-get "${own[@]}" update && apt-get "${own[@]}" download "${1:-etcd-server}/testing" || exit
+    dpkg-deb -x etcd-*.deb "$DIR" && ln -sfn usr/bin "$DIR/bin" && rm -rf "$DIR/apt" &&
+        "$DIR/bin/${DIR##*/}" --help >/dev/null 2>&1
 )
 
 # Debian 12 has promtool in the package prometheus, and later releases have a package for it.
@@ -175,7 +175,7 @@ case "${1-}" in
     --all)
         install_debian_packages
         # No test uses these programs.
-        for name in "${!RECIPES[@]}"; do [[ $name =~ ^(etcd|k6|kvrocks|llvm-profdata)$ ]] || provide "$name"; done
+        for name in "${!RECIPES[@]}"; do [[ $name =~ ^(etcd|etcdctl|llvm-profdata)$ ]] || provide "$name"; done
         ;;
     "" | -*) fail "usage: $0 NAME | --all" ;;
     *) provide "$1" ;;

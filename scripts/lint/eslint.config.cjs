@@ -9,5 +9,4 @@ module.exports = [
   js.configs.recommended,
   { files: BROWSER, languageOptions: { globals: globals.browser } },
   { ignores: BROWSER, languageOptions: { globals: globals.node } },
-  { files: ["scripts/k6/**"], languageOptions: { globals: { __ENV: "readonly", __ITER: "readonly", __VU: "readonly" } } },
 ];

@@ -102,7 +102,7 @@ impl LocalCluster {
 }
 
 /// Returns the disk space of `path` and everything below it, as `du` does. Skips files that disappear.
-fn allocated_bytes(path: &Path) -> u64 {
+pub fn allocated_bytes(path: &Path) -> u64 {
     let Ok(metadata) = fs::symlink_metadata(path) else { return 0 };
     let children = metadata.is_dir().then(|| fs::read_dir(path).ok()).flatten().into_iter().flatten();
     metadata.blocks() * 512 + children.flatten().map(|child| allocated_bytes(&child.path())).sum::<u64>()

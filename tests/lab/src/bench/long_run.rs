@@ -172,7 +172,7 @@ async fn scrape(address: &str, pages: &mut String) -> io::Result<()> {
 }
 
 /// Sums the values of `series`, which is a metric's name with or without labels. `None` if there are none.
-fn sum_series(pages: &str, series: &str) -> Option<f64> {
+pub fn sum_series(pages: &str, series: &str) -> Option<f64> {
     let rests = pages.lines().filter_map(|line| line.strip_prefix(series));
     let values = rests.filter(|rest| rest.starts_with([' ', '{'])).filter_map(|rest| rest.rsplit(' ').next());
     values.filter_map(|value| value.parse::<f64>().ok()).reduce(|sum, value| sum + value)

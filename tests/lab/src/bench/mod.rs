@@ -18,11 +18,11 @@
 //! * [`scaling`], which compares clusters with different numbers of nodes.
 //! * [`balancing`], which follows a cluster while it spreads hot shards.
 //! * [`long_run`], which follows compaction and memory with more data than the cache holds.
-//! * [`transactions`], which compares transactions, and puts with and without [`watchers`].
+//! * [`features`], which compares the CPU of each operation in each interface with that of a peer.
 //! * [`shard_move`], which measures shard moves.
 //! * [`write_gaps`], which measures write unavailability during leader changes.
 //!
-//! [`results`] holds what the first six have measured, and renders it as a table and a plot.
+//! [`results`] holds what the first five have measured, and renders it as a table and a plot.
 //!
 //! # Method
 //!
@@ -37,8 +37,8 @@
 //!
 //! # Limits
 //!
-//! This module does not start servers; `scripts/bench.sh` does. It measures no throughput of
-//! deletes. Resource usage comes from `/proc`, so it is available only for servers on the same Linux host.
+//! Only [`features`] starts its servers; `scripts/bench.sh` starts the others. Resource usage comes from
+//! `/proc`, so it is available only for servers on the same Linux host.
 //!
 //! Each operation on a watched key takes about 40 bytes of memory until its run ends. If very many clients
 //! share a key, the search for a linearization may stop undecided and miss a stale read. The reads that it
@@ -49,6 +49,7 @@ pub mod cli;
 mod compare;
 mod disk;
 mod error;
+mod features;
 mod fill;
 mod group_curve;
 mod host;
@@ -70,7 +71,6 @@ mod stats;
 mod store;
 mod target;
 mod target_state;
-mod transactions;
 mod value;
 mod verify;
 mod watchers;

@@ -21,7 +21,7 @@ pub enum Op {
     Mixed,
     /// Reads `scan_rows` consecutive keys.
     Scan,
-    /// Sets two keys in one transaction. With the Flotilla client, they are in different groups.
+    /// Sets two keys in one transaction. The Flotilla client picks two groups, if the cluster has several.
     Txn,
     /// The same with keys of one group, which are usually in different shards.
     TxnLocal,

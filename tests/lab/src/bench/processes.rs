@@ -6,6 +6,9 @@ use std::time::Duration;
 
 /// The `TCP_LISTEN` state in `/proc/net/tcp`.
 const TCP_LISTEN_STATE: &str = "0A";
+/// The numbers of fields in `/proc/PID/stat`. Each is a user time, and is followed by a system time.
+const UTIME_FIELD: usize = 14;
+const CUTIME_FIELD: usize = 16;
 
 /// A set of processes on this host.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -73,6 +76,12 @@ impl Processes {
     }
 }
 
+/// Returns the CPU time of the children of this process that it has waited for.
+pub fn children_cpu() -> Duration {
+    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    parse_cpu_time(&stat, CUTIME_FIELD).unwrap_or_default()
+}
+
 fn local_port(endpoint: &str) -> Option<u16> {
     let (host, port) = endpoint.rsplit_once(':')?;
     let local = host == "localhost" || host.starts_with("127.") || host == "[::1]";
@@ -112,18 +121,19 @@ fn read_usage(pid: u32) -> Option<ResourceUsage> {
     let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
     let pages: u64 = memory.split_whitespace().nth(1)?.parse().ok()?;
     Some(ResourceUsage {
-        cpu: parse_cpu_time(&stat)?,
+        cpu: parse_cpu_time(&stat, UTIME_FIELD)?,
         resident_bytes: pages * rustix::param::page_size() as u64,
         written_bytes: parse_written_bytes(&io),
     })
 }
 
-/// Sums fields 14 (`utime`) and 15 (`stime`) of `/proc/PID/stat`. The process name in field 2 may contain
-/// spaces and parentheses.
-fn parse_cpu_time(stat: &str) -> Option<Duration> {
+/// Sums `field` and the next one of `/proc/PID/stat`. The process name in field 2 may contain spaces and
+/// parentheses.
+fn parse_cpu_time(stat: &str, field: usize) -> Option<Duration> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let fields: Vec<&str> = after_name.split_whitespace().collect();
-    let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
+    let ticks: u64 =
+        fields.get(field - 3)?.parse::<u64>().ok()? + fields.get(field - 2)?.parse::<u64>().ok()?;
     Some(Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64))
 }
 
@@ -160,7 +170,7 @@ mod tests {
     fn parses_stat_with_parentheses_in_process_name() {
         let stat = "7 (a ) b) S 1 2 3 4 5 6 7 8 9 10 150 50 0 0";
         let ticks = rustix::param::clock_ticks_per_second() as f64;
-        assert_eq!(parse_cpu_time(stat), Some(Duration::from_secs_f64(200.0 / ticks)));
-        assert_eq!(parse_cpu_time("nonsense"), None);
+        assert_eq!(parse_cpu_time(stat, UTIME_FIELD), Some(Duration::from_secs_f64(200.0 / ticks)));
+        assert_eq!(parse_cpu_time("nonsense", UTIME_FIELD), None);
     }
 }

@@ -46,6 +46,7 @@ fn usage_errors_name_flag_and_valid_range() {
     assert_fails(&["--target", "redis", "--op", "ycsb-e"], 2, &["ordered scans"]);
     assert_fails(&["groups", "--dir", "/no/such/directory"], 2, &["/no/such/directory", "flotilla up"]);
     assert_fails(&["large", "--dir", ".", "--rounds", "2"], 2, &["--rounds", "--duration"]);
+    assert_fails(&["features", "grpc-put,swim"], 2, &["\"swim\"", "--list"]);
     assert_fails(&["--disk", "/no/such/directory"], 1, &["/no/such/directory"]);
 }
 

@@ -17,7 +17,7 @@ fn every_command_has_help() {
         "bench plot",
         "bench move",
         "bench restart",
-        "bench transactions",
+        "bench features",
         "chaos",
         "check",
         "report",

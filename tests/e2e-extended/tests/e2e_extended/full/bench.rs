@@ -67,8 +67,7 @@ async fn saved_results_are_drawn_as_tables_and_plots() {
     let root = temp_dir.path().display();
     let lab = async |command: String| binary::run_lab(&command.split(' ').collect::<Vec<_>>()).await;
     let matrix = format!("matrix --endpoints 127.0.0.1:{} --disk {root} --duration 1s", bases[1] + 1);
-    let [one, two] = bases.map(|base| format!("127.0.0.1:{}", base + 1));
-    let two_clusters = format!("--endpoints {two} --watched-cluster {one} --disk {root} --duration 1s");
+    let two = format!("127.0.0.1:{}", bases[1] + 1);
     let benchmarks = [
         ("comparison", format!("{matrix} --ops scan --scan-rows 7"), "| scan of 7 rows | 4 | 1 | flotilla |"),
         ("ycsb", format!("{matrix} --ops ycsb-d,ycsb-e"), "| ycsb-e | 4 | 1 | flotilla |"),
@@ -88,7 +87,6 @@ async fn saved_results_are_drawn_as_tables_and_plots() {
             "| in group 2 | 32 |",
         ),
         ("large", format!("large --dir {root}/two --duration 2s"), "| 1 to 2 |"),
-        ("transactions", format!("transactions {two_clusters} --watchers 20"), "| txn | 4 | 1 | flotilla |"),
     ];
     for (name, command, row) in benchmarks {
         let flags = format!("--keys 300 --clients 4 --warm-up 0 --results {root}/{name}.json");
@@ -103,8 +101,6 @@ async fn saved_results_are_drawn_as_tables_and_plots() {
     };
     let idle = &read_results("groups")["measurements"]["groups"]["idle"][1];
     assert!(number(idle, "resident_bytes") > 1e6 && number(idle, "disk_bytes") > 1e4, "{idle}");
-    let round = &read_results("transactions")["measurements"]["transactions"]["watch_rounds"][0];
-    assert!(number(&round["events"], "events") > 0.0, "{round}");
     let mut results = read_results("large");
     let large = &mut results["measurements"]["large"];
     assert!(number(&large["samples"][1]["storage"], "memory_limit_bytes") > 1e8, "{large}");
@@ -113,6 +109,36 @@ async fn saved_results_are_drawn_as_tables_and_plots() {
     large["report"]["violations"] = 1.into();
     std::fs::write(format!("{root}/invalid.json"), results.to_string()).expect("the file is writable");
     lab(format!("bench plot {root}/invalid.json")).await.expect(1, &["its results are invalid"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn feature_table_measures_the_selected_rows_and_leaves_nothing_behind() {
+    let _permit = limiter::acquire(Weight::Medium).await;
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let base = ports::allocate_base(3);
+    let command = format!(
+        "bench features watch-1-under-*,http-put,redis-xadd-read-ack --no-peer --rounds 1 --duration 300ms \
+         --warm-up 0 --base-port {base} --dir {} -- --nodes 1",
+        dir.path().display()
+    );
+    let output = binary::run_lab(&command.split(' ').collect::<Vec<_>>()).await.expect(0, &[]).stdout;
+    let table: Vec<Vec<_>> = output
+        .lines()
+        .filter(|line| line.starts_with('|'))
+        .map(|line| line.trim_matches('|').split('|').map(str::trim).collect())
+        .collect();
+    assert_eq!(table[0], ["row", "CPU us", "entries", "ops/s", "ms"]);
+    assert!(table[2..].iter().map(|row| row[0]).eq([
+        "watch-1-under-load",
+        "http-put",
+        "redis-xadd-read-ack"
+    ]));
+    // Each row writes, so it also has log entries.
+    for cell in table[2..].iter().flat_map(|row| &row[1..]) {
+        assert!(cell.replace(',', "").parse::<f64>().expect("a number") > 0.0, "{output}");
+    }
+    assert_eq!(std::fs::read_dir(dir.path()).expect("the directory remains").count(), 0);
+    assert!(std::net::TcpStream::connect(("127.0.0.1", base + 1)).is_err(), "the node still runs");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,22 +3,21 @@
 //! | command | module | measures |
 //! |---|---|---|
 //! | `bench` | [`load`] | throughput and latency of one workload, on one or more targets |
-//! | `bench matrix` | [`matrix`] | the same for many workloads and client counts |
+//! | `bench features` | [`features`] | the server CPU of each operation in each interface, beside a peer |
+//! | `bench matrix` | [`matrix`] | throughput and latency for many workloads and client counts |
 //! | `bench groups` | [`local`] | idle cost and throughput by the number of groups |
 //! | `bench scaling` | [`scaling`] | throughput by the number of nodes |
 //! | `bench balancing` | [`scaling`] | throughput and moves while the cluster spreads hot shards |
 //! | `bench large` | [`local`] | throughput, write amplification and memory over one long run |
 //! | `bench plot` | [`results`] | nothing; it draws saved results |
 //! | `bench delay` | [`delay`] | nothing; it delays the connections to a port |
-//! | `bench locks` | [`locks`] | the hand-overs and the fairness of a contended lock |
 //! | `bench move` | [`shard_move`] | the speed of shard moves and their effect on clients |
 //! | `bench restart` | [`restart`] | write gaps during leader transfers, restarts and crashes |
-//! | `bench transactions` | [`transactions`] | transactions across groups, and the cost of watchers |
 
 mod delay;
+mod features;
 mod load;
 mod local;
-mod locks;
 mod matrix;
 mod restart;
 mod results;
@@ -26,7 +25,6 @@ mod scaling;
 mod shard_move;
 mod show;
 mod status_line;
-mod transactions;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
@@ -54,6 +52,8 @@ pub struct BenchArgs {
 /// The subcommands of `bench`.
 #[derive(Subcommand, Debug)]
 enum BenchCommand {
+    /// Compare the server CPU of each operation in each interface with that of etcd or Valkey
+    Features(Box<features::FeaturesArgs>),
     /// Compare targets across workloads and client counts
     Matrix(Box<matrix::MatrixArgs>),
     /// Compare the idle cost and throughput of empty local clusters with different numbers of groups
@@ -64,14 +64,10 @@ enum BenchCommand {
     Balancing(Box<scaling::BalancingArgs>),
     /// Follow throughput, write amplification and memory of a local cluster through one long mixed workload
     Large(Box<local::LargeArgs>),
-    /// Compare targets on transactions, puts and gets, and measure the cost of watchers
-    Transactions(Box<transactions::TransactionsArgs>),
-    /// Draw the saved results of the six commands above as SVG plots, and print their tables
+    /// Draw the saved results of the five commands above as SVG plots, and print their tables
     Plot(results::PlotArgs),
     /// Forward a local port with a delay, to simulate the distance between nodes
     Delay(delay::DelayArgs),
-    /// Compare the hand-overs and the longest wait of eight contenders for one lock
-    Locks(locks::LocksArgs),
     /// Measure the speed of shard moves and their effect on clients
     Move(shard_move::MoveArgs),
     /// Measure write gaps during leader transfers, restarts and crashes in a cluster started by `flotilla up`
@@ -82,15 +78,14 @@ enum BenchCommand {
 pub async fn run(global: &GlobalArgs, args: BenchArgs) -> Result<()> {
     match args.command {
         None => Box::pin(load::run(global, args.load)).await,
+        Some(BenchCommand::Features(args)) => Box::pin(features::run(global, *args)).await,
         Some(BenchCommand::Matrix(args)) => Box::pin(matrix::run(global, *args)).await,
         Some(BenchCommand::Groups(args)) => Box::pin(local::run_groups(global, *args)).await,
         Some(BenchCommand::Scaling(args)) => Box::pin(scaling::run(global, *args)).await,
         Some(BenchCommand::Balancing(args)) => Box::pin(scaling::run_balancing(global, *args)).await,
         Some(BenchCommand::Large(args)) => Box::pin(local::run_large(global, *args)).await,
-        Some(BenchCommand::Transactions(args)) => Box::pin(transactions::run(global, *args)).await,
         Some(BenchCommand::Plot(args)) => results::plot(&args),
         Some(BenchCommand::Delay(args)) => delay::run(&args),
-        Some(BenchCommand::Locks(args)) => Box::pin(locks::run(global, args)).await,
         Some(BenchCommand::Restart(args)) => Box::pin(restart::run(global, args)).await,
         Some(BenchCommand::Move(args)) => Box::pin(shard_move::run(global, args)).await,
     }

@@ -9,7 +9,6 @@ mod group_curve;
 mod long_run;
 mod plot;
 mod scaling;
-mod transactions;
 
 use std::time::SystemTime;
 
@@ -25,7 +24,6 @@ use crate::bench::op::Op;
 use crate::bench::report::BenchReport;
 use crate::bench::scaling::ScalingResults;
 use crate::bench::target::Target;
-use crate::bench::transactions::TxnResults;
 
 /// Everything that one benchmark measured, and the conditions under which it ran.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -60,8 +58,6 @@ pub enum Measurements {
     Balancing(Vec<Phase>),
     /// One long run.
     Large(Box<LongRun>),
-    /// Transactions and watchers.
-    Transactions(TxnResults),
 }
 
 /// The presentation of one benchmark's results.
@@ -83,10 +79,6 @@ impl Results {
             }
             Measurements::Balancing(phases) => phases.iter().map(|phase| phase.report.clone()).collect(),
             Measurements::Large(run) => vec![run.report.clone()],
-            Measurements::Transactions(TxnResults { rows, watch_rounds, .. }) => {
-                let puts = watch_rounds.iter().flat_map(|round| [&round.unwatched, &round.watched]);
-                rows.iter().flat_map(|row| &row.runs).chain(puts).cloned().collect()
-            }
         }
     }
 
@@ -101,7 +93,6 @@ impl Results {
             Measurements::Scaling(results) => scaling::render(results),
             Measurements::Balancing(phases) => balancing::render(phases),
             Measurements::Large(run) => long_run::render(run),
-            Measurements::Transactions(results) => transactions::render(results),
         };
         Rendered { text: format!("{text}\n{}", self.conditions()), svg }
     }
@@ -128,7 +119,7 @@ pub fn today() -> String {
 }
 
 /// Rounds `number`, which must not be negative, and separates its thousands by commas.
-fn grouped(number: f64) -> String {
+pub fn grouped(number: f64) -> String {
     let mut text = format!("{number:.0}");
     for position in (1..text.len()).rev().skip(2).step_by(3) {
         text.insert(position, ',');

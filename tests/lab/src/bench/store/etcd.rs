@@ -7,13 +7,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_env::Credentials;
+use flotilla_env::net::{ConnectionClass, GrpcService};
+use futures::stream::{self, StreamExt};
 use prost::Message;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::{Channel, Endpoint};
+use tonic::metadata::AsciiMetadataValue;
 use tonic_prost::ProstCodec;
 
-use super::{Store, StoreError};
+use super::{EventCounts, Store, StoreError, Watched};
 
 /// The most puts in a transaction, which is etcd's default for `--max-txn-ops`.
 const TXN_OPS_MAX: usize = 128;
@@ -26,8 +29,11 @@ struct PutRequest {
     key: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
     value: Bytes,
+    #[prost(int64, tag = "3")]
+    lease: i64,
 }
 
+/// With only the first two fields, this is also a `DeleteRangeRequest` and a `WatchCreateRequest`.
 #[derive(Message)]
 struct RangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -36,12 +42,54 @@ struct RangeRequest {
     range_end: Bytes,
     #[prost(int64, tag = "3")]
     limit: i64,
+    #[prost(bool, tag = "9")]
+    count_only: bool,
 }
 
 #[derive(Message)]
 struct RangeResponse {
     #[prost(message, repeated, tag = "2")]
     kvs: Vec<KeyValue>,
+    #[prost(uint64, tag = "4")]
+    count: u64,
+}
+
+#[derive(Message)]
+struct DeleteRangeResponse {
+    #[prost(uint64, tag = "2")]
+    deleted: u64,
+}
+
+#[derive(Message)]
+struct WatchRequest {
+    #[prost(message, optional, tag = "1")]
+    create_request: Option<RangeRequest>,
+}
+
+#[derive(Message)]
+struct WatchResponse {
+    #[prost(bool, tag = "3")]
+    created: bool,
+    #[prost(bool, tag = "4")]
+    canceled: bool,
+    #[prost(message, repeated, tag = "11")]
+    events: Vec<()>,
+}
+
+#[derive(Message)]
+struct AuthenticateResponse {
+    #[prost(string, tag = "2")]
+    token: String,
+}
+
+/// An `AuthUserAddRequest` or an `AuthenticateRequest`, whose text is a password, or an
+/// `AuthUserGrantRoleRequest`, whose text is a role.
+#[derive(Message)]
+struct AuthRequest {
+    #[prost(string, tag = "1")]
+    user: String,
+    #[prost(string, tag = "2")]
+    text: String,
 }
 
 #[derive(Message)]
@@ -59,7 +107,21 @@ struct TxnRequest {
 }
 
 #[derive(Message)]
+struct TxnResponse {
+    #[prost(message, repeated, tag = "3")]
+    responses: Vec<ResponseOp>,
+}
+
+#[derive(Message)]
+struct ResponseOp {
+    #[prost(message, optional, tag = "1")]
+    response_range: Option<RangeResponse>,
+}
+
+#[derive(Message)]
 struct RequestOp {
+    #[prost(message, optional, tag = "1")]
+    request_range: Option<RangeRequest>,
     #[prost(message, optional, tag = "2")]
     request_put: Option<PutRequest>,
 }
@@ -112,7 +174,11 @@ struct UnlockRequest {
 
 /// A connection to one member.
 #[derive(Clone)]
-pub struct EtcdStore(Box<Grpc<Channel>>);
+pub struct EtcdStore {
+    grpc: Box<Grpc<GrpcService>>,
+    token: Option<AsciiMetadataValue>,
+    timeout: Duration,
+}
 
 /// Connects to the leader, or to any reachable member if no leader is found. The leader is etcd's best case,
 /// because followers forward requests to it.
@@ -120,10 +186,8 @@ pub(super) async fn open(endpoints: &[String], timeout: Duration) -> Result<Etcd
     let mut follower = None;
     let mut last_error = "no endpoint is given".to_owned();
     for address in endpoints {
-        let endpoint =
-            Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-        let channel = endpoint.timeout(timeout).connect_timeout(timeout).connect_lazy();
-        let mut member = EtcdStore(Box::new(Grpc::new(channel)));
+        let mut member =
+            EtcdStore::connect(address, &Credentials::default(), timeout).map_err(|error| error.message)?;
         match member.is_leader().await {
             Ok(true) => return Ok(member),
             Ok(false) => follower = Some(member),
@@ -138,20 +202,58 @@ fn to_store_error(error: impl Into<anyhow::Error>) -> StoreError {
     StoreError { is_indeterminate: true, message: format!("{:#}", error.into()) }
 }
 
+fn range(key: Bytes, range_end: Bytes) -> RangeRequest {
+    RangeRequest { key, range_end, ..RangeRequest::default() }
+}
+
 impl EtcdStore {
+    /// Returns a connection that opens on first use, with the HTTP/2 settings of the gateway's adapter.
+    pub fn connect(address: &str, credentials: &Credentials, timeout: Duration) -> Result<Self, StoreError> {
+        // etcd takes its token without the scheme `Bearer`.
+        let token = credentials.token.as_ref().map(|token| token.secret().parse()).transpose();
+        let environment = Credentials { tls: credentials.tls.clone(), token: None }.environment();
+        let service =
+            environment.network.connect(address, ConnectionClass::Client).map_err(to_store_error)?;
+        let grpc = Box::new(Grpc::new(service).max_decoding_message_size(usize::MAX));
+        Ok(Self { grpc, token: token.map_err(to_store_error)?, timeout })
+    }
+
+    fn request<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        request
+    }
+
     /// Makes a unary call. The message type `()` has no fields, and ignores those of a response.
     async fn call<R: Message + Default + 'static>(
         &mut self,
         method: &'static str,
-        request: impl Message + 'static,
+        message: impl Message + 'static,
     ) -> Result<R, StoreError> {
-        self.0.ready().await.map_err(to_store_error)?;
-        let path = PathAndQuery::from_static(method);
-        let response = self.0.unary(tonic::Request::new(request), path, ProstCodec::default()).await;
+        self.grpc.ready().await.map_err(to_store_error)?;
+        let mut request = self.request(message);
+        request.set_timeout(self.timeout);
+        let response =
+            self.grpc.unary(request, PathAndQuery::from_static(method), ProstCodec::default()).await;
         response.map(tonic::Response::into_inner).map_err(to_store_error)
     }
 
-    async fn is_leader(&mut self) -> Result<bool, StoreError> {
+    /// Creates the user `root`, makes the cluster require a token, and returns one.
+    pub async fn enable_authentication(&mut self) -> Result<String, StoreError> {
+        let password = rand::random::<u128>().to_string();
+        let root = |text: &str| AuthRequest { user: "root".to_owned(), text: text.to_owned() };
+        self.call::<()>("/etcdserverpb.Auth/UserAdd", root(&password)).await?;
+        self.call::<()>("/etcdserverpb.Auth/UserGrantRole", root("root")).await?;
+        self.call::<()>("/etcdserverpb.Auth/AuthEnable", ()).await?;
+        let AuthenticateResponse { token } =
+            self.call("/etcdserverpb.Auth/Authenticate", root(&password)).await?;
+        Ok(token)
+    }
+
+    /// Returns whether this member is the leader.
+    pub async fn is_leader(&mut self) -> Result<bool, StoreError> {
         let status: StatusResponse = self.call("/etcdserverpb.Maintenance/Status", ()).await?;
         Ok(status.header.is_some_and(|header| header.member_id == status.leader))
     }
@@ -167,21 +269,71 @@ impl EtcdStore {
         Ok(response.id)
     }
 
-    pub(super) async fn with_lock(
-        &mut self,
-        name: Bytes,
-        lease: i64,
-        work: impl Future<Output = ()>,
-    ) -> Result<(), StoreError> {
+    pub(super) async fn lock_and_unlock(&mut self, name: Bytes, lease: i64) -> Result<(), StoreError> {
         let LockResponse { key } = self.call("/v3lockpb.Lock/Lock", LockRequest { name, lease }).await?;
-        work.await;
         self.call("/v3lockpb.Lock/Unlock", UnlockRequest { key }).await
+    }
+
+    pub(super) async fn put_with_ttl(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        ttl: Duration,
+    ) -> Result<(), StoreError> {
+        let lease = self.grant_lease(ttl).await?;
+        self.call("/etcdserverpb.KV/Put", PutRequest { key, value, lease }).await
+    }
+
+    pub(super) async fn get_all(&mut self, keys: Vec<Bytes>) -> Result<Vec<Bytes>, StoreError> {
+        let get = |key| RequestOp { request_range: Some(range(key, Bytes::new())), request_put: None };
+        let request = TxnRequest { success: keys.into_iter().map(get).collect() };
+        let TxnResponse { responses } = self.call("/etcdserverpb.KV/Txn", request).await?;
+        Ok(responses
+            .into_iter()
+            .filter_map(|response| Some(response.response_range?.kvs.pop()?.value))
+            .collect())
+    }
+
+    pub(super) async fn count(&mut self, prefix: Bytes, end: Bytes) -> Result<u64, StoreError> {
+        let request = RangeRequest { count_only: true, ..range(prefix, end) };
+        Ok(self.call::<RangeResponse>("/etcdserverpb.KV/Range", request).await?.count)
+    }
+
+    pub(super) async fn delete_prefix(&mut self, prefix: Bytes, end: Bytes) -> Result<u64, StoreError> {
+        Ok(self
+            .call::<DeleteRangeResponse>("/etcdserverpb.KV/DeleteRange", range(prefix, end))
+            .await?
+            .deleted)
+    }
+
+    pub(super) async fn watch(&mut self, keys: Watched) -> Result<EventCounts, StoreError> {
+        let create_request = Some(match keys {
+            Watched::Key(key) => range(key, Bytes::new()),
+            Watched::Prefix(prefix, end) => range(prefix, end),
+        });
+        self.grpc.ready().await.map_err(to_store_error)?;
+        let request = self.request(stream::iter([WatchRequest { create_request }]));
+        let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
+        let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
+        let mut responses =
+            self.grpc.streaming(request, path, codec).await.map_err(to_store_error)?.into_inner();
+        match responses.message().await.map_err(to_store_error)? {
+            Some(WatchResponse { created: true, canceled: false, .. }) => {
+                Ok(responses.map(|response| Ok(response.map_err(to_store_error)?.events.len())).boxed())
+            }
+            _ => Err(StoreError::unexpected("the watch was not created")),
+        }
+    }
+
+    pub(super) async fn list_and_watch(&mut self, prefix: Bytes, end: Bytes) -> Result<usize, StoreError> {
+        let listed = self.range(range(prefix.clone(), end.clone())).await?.len();
+        self.watch(Watched::Prefix(prefix, end)).await.map(|_| listed)
     }
 }
 
 impl Store for EtcdStore {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), StoreError> {
-        self.call("/etcdserverpb.KV/Put", PutRequest { key, value }).await
+        self.call("/etcdserverpb.KV/Put", PutRequest { key, value, lease: 0 }).await
     }
 
     async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
@@ -193,12 +345,15 @@ impl Store for EtcdStore {
     }
 
     async fn txn(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
-        let put = |(key, value)| RequestOp { request_put: Some(PutRequest { key, value }) };
+        let put = |(key, value)| RequestOp {
+            request_range: None,
+            request_put: Some(PutRequest { key, value, lease: 0 }),
+        };
         self.call("/etcdserverpb.KV/Txn", TxnRequest { success: rows.into_iter().map(put).collect() }).await
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {
-        let mut found = self.range(RangeRequest { key, ..RangeRequest::default() }).await?;
+        let mut found = self.range(range(key, Bytes::new())).await?;
         Ok(found.pop().map(|row| row.value))
     }
 
@@ -214,7 +369,7 @@ impl Store for EtcdStore {
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         let limit = i64::try_from(rows).unwrap_or(i64::MAX);
         // Rows arrive in key order. With an explicit sort order, etcd would read the whole range first.
-        let request = RangeRequest { key: start, range_end: end, limit };
+        let request = RangeRequest { limit, ..range(start, end) };
         Ok(self.range(request).await?.into_iter().map(|row| (row.key, row.value)).collect())
     }
 }

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::{
-    Client, ClientError, ClientOptions, LANES_MAX, LockOptions, Ops, ScanOptions, ScanRange,
-};
+use flotilla_client::{Client, ClientError, ClientOptions, LANES_MAX, Ops, ScanOptions, ScanRange};
 use flotilla_env::Credentials;
 use flotilla_types::shard_of_key;
 
@@ -39,19 +37,6 @@ pub(super) async fn open(
 
 fn to_store_error(error: ClientError) -> StoreError {
     StoreError { is_indeterminate: error.is_indeterminate(), message: error.to_string() }
-}
-
-impl FlotillaStore {
-    pub(super) async fn with_lock(
-        &self,
-        key: Bytes,
-        work: impl Future<Output = ()>,
-    ) -> Result<(), StoreError> {
-        let options = LockOptions { wait: Some(self.0.timeout()), ..LockOptions::default() };
-        let lock = self.0.lock(key, options).await.map_err(to_store_error)?;
-        work.await;
-        lock.release().await.map(drop).map_err(to_store_error)
-    }
 }
 
 impl Store for FlotillaStore {

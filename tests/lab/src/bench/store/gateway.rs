@@ -8,9 +8,10 @@ use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_proto::v1;
 use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
-use tonic::Status;
+use futures::StreamExt;
+use tonic::{Status, Streaming};
 
-use super::{Store, StoreError};
+use super::{EventCounts, Store, StoreError, Watched};
 
 /// One connection to the gateway of one node.
 #[derive(Clone)]
@@ -50,20 +51,79 @@ impl GatewayStore {
         request
     }
 
-    pub(super) async fn with_lock(
-        &mut self,
-        key: Bytes,
-        holder: i64,
-        work: impl Future<Output = ()>,
-    ) -> Result<(), StoreError> {
+    pub(super) async fn lock_and_unlock(&mut self, key: Bytes, holder: i64) -> Result<(), StoreError> {
         let holder = holder.to_string();
         let request =
             self.request(v1::LockRequest { key: key.clone(), holder, ttl_ms: 30_000, wait_ms: 10_000 });
         let token = self.kv.lock(request).await.map_err(to_store_error)?.into_inner().token;
-        work.await;
         let request = self.request(v1::UnlockRequest { key, token });
         self.kv.unlock(request).await.map(drop).map_err(to_store_error)
     }
+
+    pub(super) async fn put_with_ttl(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        ttl: Duration,
+    ) -> Result<(), StoreError> {
+        let ttl_ms = ttl.as_millis() as u64;
+        let request = self.request(v1::PutRequest { key, value, ttl_ms, ..Default::default() });
+        self.kv.put(request).await.map(drop).map_err(to_store_error)
+    }
+
+    pub(super) async fn get_all(&mut self, keys: Vec<Bytes>) -> Result<Vec<Bytes>, StoreError> {
+        let get = |key| v1::Operation {
+            request: Some(v1::operation::Request::Get(v1::GetRequest { key, stale: false })),
+        };
+        let request = self
+            .request(v1::TxnRequest { then_ops: keys.into_iter().map(get).collect(), ..Default::default() });
+        let results = self.kv.txn(request).await.map_err(to_store_error)?.into_inner().results;
+        let value = |result: v1::OperationResult| match result.response? {
+            v1::operation_result::Response::Get(found) => Some(found.value),
+            _ => None,
+        };
+        Ok(results.into_iter().filter_map(value).collect())
+    }
+
+    pub(super) async fn count(&mut self, prefix: Bytes, _end: Bytes) -> Result<u64, StoreError> {
+        let request = self.request(v1::CountRequest { prefix });
+        Ok(self.kv.count(request).await.map_err(to_store_error)?.into_inner().count)
+    }
+
+    pub(super) async fn delete_prefix(&mut self, prefix: Bytes, _end: Bytes) -> Result<u64, StoreError> {
+        let request = self.request(v1::DeletePrefixRequest { prefix });
+        Ok(self.kv.delete_prefix(request).await.map_err(to_store_error)?.into_inner().deleted)
+    }
+
+    pub(super) async fn watch(&mut self, keys: Watched) -> Result<EventCounts, StoreError> {
+        let request = match keys {
+            Watched::Key(key) => v1::WatchRequest { key, ..Default::default() },
+            Watched::Prefix(prefix, _) => v1::WatchRequest { prefix, ..Default::default() },
+        };
+        let mut responses = self.kv.watch(request).await.map_err(to_store_error)?.into_inner();
+        next_events(&mut responses).await?;
+        Ok(responses.map(|response| Ok(response.map_err(to_store_error)?.events.len())).boxed())
+    }
+
+    pub(super) async fn list_and_watch(&mut self, prefix: Bytes, _end: Bytes) -> Result<usize, StoreError> {
+        let request = v1::WatchRequest { prefix, list: true, ..Default::default() };
+        let mut responses = self.kv.watch(request).await.map_err(to_store_error)?.into_inner();
+        let mut listed = 0;
+        loop {
+            for event in next_events(&mut responses).await? {
+                match event.kind() {
+                    v1::event::Kind::Listed => listed += 1,
+                    v1::event::Kind::ListDone => return Ok(listed),
+                    _ => {}
+                }
+            }
+        }
+    }
+}
+
+async fn next_events(responses: &mut Streaming<v1::WatchResponse>) -> Result<Vec<v1::Event>, StoreError> {
+    let response = responses.message().await.map_err(to_store_error)?;
+    Ok(response.ok_or_else(|| StoreError::unexpected("the watch has ended"))?.events)
 }
 
 impl Store for GatewayStore {

@@ -8,8 +8,10 @@ mod redis;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream::{self, StreamExt};
+use flotilla_env::Credentials;
+use futures::stream::{self, BoxStream, StreamExt};
 
+pub use self::etcd::EtcdStore;
 use crate::bench::error::BenchError;
 use crate::bench::target::Target;
 
@@ -61,13 +63,31 @@ async fn run_concurrently<F: Future<Output = Result<(), StoreError>>>(
 }
 
 /// The error of a failed operation.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct StoreError {
     /// Whether the operation may have been applied despite the error.
     pub is_indeterminate: bool,
     /// The client library's error message.
     pub message: String,
 }
+
+impl StoreError {
+    fn unexpected(message: &str) -> Self {
+        Self { is_indeterminate: true, message: message.to_owned() }
+    }
+}
+
+/// The keys of a watch.
+pub enum Watched {
+    /// One key.
+    Key(Bytes),
+    /// A prefix, and the first key after it.
+    Prefix(Bytes, Bytes),
+}
+
+/// The number of events in each response of a watch.
+pub type EventCounts = BoxStream<'static, Result<usize, StoreError>>;
 
 /// A connection to any target.
 #[derive(Clone)]
@@ -91,7 +111,7 @@ impl AnyStore {
     pub async fn open(
         target: Target,
         endpoints: &[String],
-        credentials: &flotilla_env::Credentials,
+        credentials: &Credentials,
         index: usize,
         clients: usize,
         connect_timeout: Duration,
@@ -120,20 +140,53 @@ impl AnyStore {
     pub async fn new_holder(&mut self, time: Duration) -> Result<i64, StoreError> {
         if let Self::Etcd(store) = self { store.grant_lease(time).await } else { Ok(rand::random()) }
     }
+}
 
-    /// Waits for the lock `key`, runs `work`, and releases the lock.
-    pub async fn with_lock(
-        &mut self,
-        key: Bytes,
-        holder: i64,
-        work: impl Future<Output = ()>,
-    ) -> Result<(), StoreError> {
-        match self {
-            Self::Flotilla(store) => store.with_lock(key, work).await,
-            Self::Gateway(store) => store.with_lock(key, holder, work).await,
-            Self::Etcd(store) => store.with_lock(key, holder, work).await,
-            Self::Redis(_) => unreachable!("`bench locks` refuses this target"),
+macro_rules! dispatch_grpc {
+    ($store:expr, $inner:ident => $call:expr) => {
+        match $store {
+            AnyStore::Gateway($inner) => Box::pin($call).await,
+            AnyStore::Etcd($inner) => Box::pin($call).await,
+            _ => Err(StoreError::unexpected("only the gateway and etcd are measured with this operation")),
         }
+    };
+}
+
+/// The operations that are measured only in plain gRPC. `end` is the first key after `prefix`.
+impl AnyStore {
+    /// Waits for the lock `key`, and releases it.
+    pub async fn lock_and_unlock(&mut self, key: Bytes, holder: i64) -> Result<(), StoreError> {
+        dispatch_grpc!(self, store => store.lock_and_unlock(key, holder))
+    }
+
+    /// Sets a key that expires. In etcd it gets a lease of its own.
+    pub async fn put_with_ttl(&mut self, key: Bytes, value: Bytes, ttl: Duration) -> Result<(), StoreError> {
+        dispatch_grpc!(self, store => store.put_with_ttl(key, value, ttl))
+    }
+
+    /// Reads `keys` in one transaction. The value of a missing key is empty or omitted.
+    pub async fn get_all(&mut self, keys: Vec<Bytes>) -> Result<Vec<Bytes>, StoreError> {
+        dispatch_grpc!(self, store => store.get_all(keys))
+    }
+
+    /// Returns the number of keys with `prefix`.
+    pub async fn count(&mut self, prefix: Bytes, end: Bytes) -> Result<u64, StoreError> {
+        dispatch_grpc!(self, store => store.count(prefix, end))
+    }
+
+    /// Deletes the keys with `prefix`, and returns their number.
+    pub async fn delete_prefix(&mut self, prefix: Bytes, end: Bytes) -> Result<u64, StoreError> {
+        dispatch_grpc!(self, store => store.delete_prefix(prefix, end))
+    }
+
+    /// Returns when the watch is established.
+    pub async fn watch(&mut self, keys: Watched) -> Result<EventCounts, StoreError> {
+        dispatch_grpc!(self, store => store.watch(keys))
+    }
+
+    /// Lists the keys with `prefix`, establishes a watch of their changes, and returns their number.
+    pub async fn list_and_watch(&mut self, prefix: Bytes, end: Bytes) -> Result<usize, StoreError> {
+        dispatch_grpc!(self, store => store.list_and_watch(prefix, end))
     }
 }
 
