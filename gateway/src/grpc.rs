@@ -227,8 +227,13 @@ impl Kv for Handler {
         let spawner = self.0.node_spawner().clone();
         // HTTP/2 stops polling a stream whose client does not read, so each page is read in a task.
         let pages = stream::try_unfold((scan, timer), move |(mut scan, timer)| {
-            let page = spawner.run(async move { (Box::pin(scan.next_page()).await, scan) });
+            let page = (!scan.is_finished())
+                .then(|| spawner.run(async move { (Box::pin(scan.next_page()).await, scan) }));
             async move {
+                let Some(page) = page else {
+                    timer.finish(Outcome::Ok);
+                    return Ok(None);
+                };
                 let end = match page.await {
                     Some((Ok(Some(page)), scan)) => return Ok(Some((page, (scan, timer)))),
                     Some((end, _)) => end.map(|_| None),

@@ -9,6 +9,7 @@ mod dashboard;
 mod gateway;
 mod health;
 mod http;
+mod local_replicas;
 mod monitor;
 mod wrong_port;
 
@@ -66,6 +67,7 @@ impl Servers {
         let info = NodeInfo { node: identity.node, version: identity.version, fsyncs };
         let health = Health::start(&context, &gateway);
         let redis = RedisServer::new(&gateway, context.access.clone(), info, health.serving_check());
+        redis.set_local_replicas(local_replicas::Reader(CommandHandler::new(context.clone())));
         let metrics = Metrics::new(Sources {
             context: context.clone(),
             gateway: gateway.metrics().clone(),
