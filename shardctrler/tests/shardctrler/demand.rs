@@ -42,11 +42,12 @@ impl Cluster {
     fn grow(&mut self) -> usize {
         let missing = self.assess().expect("the setting is on").missing();
         if missing > 0 {
-            let groups = growth::place(&self.ctrler.state_machine, missing, |_| Availability::Up).unwrap();
+            let groups = growth::place(&self.ctrler.state_machine, missing, |_| Availability::Up)
+                .expect("enough nodes");
             for group in &groups {
                 let leaders = &self.measured.leaders;
                 let leader = group.nodes.iter().min_by_key(|node| leaders.values().any(|it| it == *node));
-                self.measured.leaders.insert(group.gid, *leader.unwrap());
+                self.measured.leaders.insert(group.gid, *leader.expect("a replica"));
             }
             self.ctrler.apply_ok(Kind::Join(Join { groups }));
             self.ctrler.settle_all();

@@ -196,7 +196,12 @@ fn ready_to_grow() -> Cluster {
 #[test]
 fn repairs_and_drains_come_first_but_balancing_does_not() {
     let mut cluster = ready_to_grow();
-    let stopped = growth::assess(&cluster.ctrler.state_machine, |_| Availability::Up, |_, node| node == 2);
+    let stopped = growth::assess(
+        &cluster.ctrler.state_machine,
+        &Measurements::default(),
+        |_| Availability::Up,
+        |_, node| node == 2,
+    );
     assert!(stopped.is_some_and(|growth| growth.to_string().contains("node 2, which has stopped")));
     cluster.unavailable = vec![(2, Availability::Down)];
     cluster.assert_waits("group 1 has a replica on node 2, which is down");
