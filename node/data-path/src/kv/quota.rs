@@ -88,7 +88,7 @@ fn attempt_inline(
 }
 
 fn reads_by_key(query: &Query) -> bool {
-    matches!(query, Query::Get { .. } | Query::ReadTxn { .. } | Query::Changes(_))
+    matches!(query, Query::Get { .. } | Query::Gets { .. } | Query::ReadTxn { .. } | Query::Changes(_))
 }
 
 async fn read_with_permit(
@@ -156,6 +156,7 @@ fn attempt(
             shards.iter().flat_map(|changes| &changes.events).map(Event::size).sum()
         }
         QueryResult::Page(page) => page_bytes(page),
+        QueryResult::Gets(Some(reply)) => prost::Message::encoded_len(reply),
         QueryResult::ReadTxn(votes) => votes.iter().map(prost::Message::encoded_len).sum(),
         _ => 0,
     };
