@@ -67,7 +67,7 @@ const COVERAGE_SEEDS_MIN: u64 = 100;
 /// timeouts were counted 8 times in 2,043 seeds. A hibernating leader lost its quorum in 5 of 30 seeds with
 /// early hibernation, which half of all seeds have. Short retention and watchers meet in one seed of 6.
 /// One seed in 40 has an impostor.
-const RARE_EVENT_SEEDS_MIN: [(&str, u64); 25] = [
+const RARE_EVENT_SEEDS_MIN: [(&str, u64); 26] = [
     ("space_move", 300),
     ("migrations_cancelled", 300),
     ("takeovers", 300),
@@ -82,6 +82,7 @@ const RARE_EVENT_SEEDS_MIN: [(&str, u64); 25] = [
     ("txns_unknown_committed", 300),
     ("watch_compacted", 300),
     ("watch_resets", 300),
+    ("watch_events_of_gateway", 300),
     ("feed_ended", 300),
     ("fault_slow_link", 300),
     ("fault_broken_link", 300),

@@ -11,8 +11,10 @@ use flotilla_client::{
 };
 use flotilla_cloud_migration::CutoverState;
 use flotilla_proto::restore_v1::RunRequest;
+use flotilla_proto::v1::WatchRequest;
+use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_sim::migration_workload::url;
-use flotilla_sim::net::FIRST_CLIENT_HOST;
+use flotilla_sim::net::{self, FIRST_CLIENT_HOST};
 use flotilla_sim::plan::SimPlan;
 use flotilla_types::cluster_version::SUPPORTED;
 use futures::FutureExt;
@@ -89,6 +91,9 @@ async fn calls_locks_scans_and_watches_go_on_in_the_successor() {
     let mut listing = client.list_and_watch(range(), WatchOptions::default()).await.unwrap();
     list(&mut listing, &mut cache).await;
     let mut plain = client.watch(range(), WatchOptions::default()).await.unwrap();
+    let mut gateway = KvClient::new(net::connect(&source.world.client_env(1), &net::address(1)));
+    let request = WatchRequest { prefix: "key".into(), ..WatchRequest::default() };
+    let mut shared = Box::pin(gateway.watch(request)).await.unwrap().into_inner();
     client.delete(key(39)).await.unwrap();
     plain.next().await.unwrap();
 
@@ -121,6 +126,15 @@ async fn calls_locks_scans_and_watches_go_on_in_the_successor() {
     assert!(error.kind() == ErrorKind::Compacted && error.to_string().contains("cutover"), "{error}");
     assert!(ended_at < done_at + SECOND, "the watch ended {:?} after the cutover", ended_at - done_at);
     assert_eq!(client.admin().registry().await.unwrap().shards, 2, "an admin stays with the source");
+    let mut keys = Vec::new();
+    let status = loop {
+        match shared.message().await {
+            Ok(response) => keys.extend(response.unwrap().events.into_iter().map(|event| event.key)),
+            Err(status) => break status,
+        }
+        assert!(done_at.elapsed() < 10 * SECOND, "the gateway's watch outlives the cutover");
+    };
+    assert!(keys == [key(39)] && status.metadata().contains_key("flotilla-successor"), "{keys:?}: {status}");
 
     source.world.kill_all();
     while let Some(page) = scan.next_page().await.unwrap() {
