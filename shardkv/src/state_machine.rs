@@ -323,6 +323,7 @@ impl StateMachine for ShardKv {
         match query {
             Query::Get { shard, key, now_ms, locks } => self.get(rows, shard, &key, now_ms, locks),
             Query::ReadTxn { part, now_ms } => self.read_txn(rows, &part, now_ms),
+            Query::Gets { gets, now_ms, bytes_max } => self.gets(rows, &gets, now_ms, bytes_max),
             Query::BeginTxn(write) => self.begin_attempt(rows, write),
             Query::Scan { scan, now_ms } => self.scan(rows, &scan, now_ms),
             Query::Transfer { shard, config, cursor, seal, bytes_max } => {
@@ -423,6 +424,7 @@ impl PerformanceHints<Command, Query> for ShardKv {
         match query {
             Query::Get { .. } | Query::PrecheckWrite(_) | Query::Freeze(_) | Query::Status => true,
             Query::BeginTxn(_) => true,
+            Query::Gets { gets, .. } => gets.len() <= POINT_READ_KEYS_MAX,
             Query::ReadTxn { part, .. } => part.keys().count() <= POINT_READ_KEYS_MAX,
             Query::Changes(query) => self.is_near_feed_heads(query),
             Query::Transfer { shard, config, cursor: Some(cursor), .. } => {

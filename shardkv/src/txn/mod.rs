@@ -58,6 +58,7 @@
 //! waits for such an intent, which would not fit into the final chunk.
 
 mod evaluate;
+mod gets;
 mod open;
 mod participant;
 mod primary;
