@@ -1,8 +1,8 @@
 //! The commands on all keys of a database: `KEYS`, `RANDOMKEY`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 //!
 //! `DBSIZE` is a count at the leaders. The others scan the whole cluster, and start again if a
-//! [`KeySetReader`] finds that the set of keys has changed meanwhile. A short `KEYS` in a cluster of one group
-//! is a single read. Only `KEYS` also runs on an overlay, and so in transactions and scripts.
+//! [`KeySetReader`] finds that the set of keys has changed meanwhile. A short `KEYS` in a cluster of one
+//! group is a single read. Only `KEYS` also runs on an overlay, and so in transactions and scripts.
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};

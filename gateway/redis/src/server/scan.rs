@@ -84,7 +84,7 @@ struct CursorTable {
 }
 
 impl Cursors {
-    /// Returns a new cursor for the keys of `shard` from `key` on. If the table is full, the oldest is evicted.
+    /// Returns a new cursor for the keys of `shard` from `key` on. A full table evicts the oldest.
     fn insert(&self, random: &dyn Random, pass: u64, shard: u32, key: &[u8]) -> u64 {
         let mut table = self.0.lock();
         let cursor = loop {
