@@ -4,6 +4,7 @@
 mod commit;
 mod expiry_times;
 mod fence;
+mod gets;
 mod groups;
 mod holds;
 mod key_sets;

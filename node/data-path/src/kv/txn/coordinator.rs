@@ -11,7 +11,7 @@
 //! With several other groups, the first attempt is *parallel*. It prepares them all at once, and waits only
 //! briefly for locks.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_env::Backoff;
@@ -64,7 +64,7 @@ pub(super) struct Request {
     pub txn: Txn,
     /// The number of shards in the cluster.
     pub shards: u32,
-    pub parts: Parts,
+    parts: OnceLock<Parts>,
     /// The limits of a step that may wait long. They leave time to tell the client that nothing was written.
     pub limits: StepLimits,
     /// The size for which it has `_permit`.
@@ -171,7 +171,7 @@ impl CommandHandler {
             routed: routed.clone(),
             txn: txn.clone(),
             shards,
-            parts: txn.split(shards),
+            parts: OnceLock::new(),
             limits: StepLimits { lock_wait: TIMEOUT_MAX, lock_deadline, deadline },
             bytes,
             _permit,
@@ -181,6 +181,11 @@ impl CommandHandler {
 }
 
 impl Request {
+    /// Returns the part of each shard.
+    pub fn parts(&self) -> &Parts {
+        self.parts.get_or_init(|| self.txn.split(self.shards))
+    }
+
     /// Makes attempts until one ends without a conflict, or the time is over.
     pub async fn run_attempts(self: &Arc<Self>) -> Reply {
         let txns = &self.handler.context.transactions;
@@ -190,7 +195,7 @@ impl Request {
         let mut pauses = 0;
         loop {
             let (inline, groups) = self.locate();
-            let inline = join_parts(&self.parts, &inline);
+            let inline = join_parts(self.parts(), &inline);
             let latency = groups.keys().map(|gid| txns.0.latencies.of(*gid)).max().unwrap_or_default();
             let locking = match may_be_parallel && groups.len() > 1 {
                 true => {
@@ -256,7 +261,7 @@ impl Request {
     pub fn locate(&self) -> (Vec<ShardId>, Groups) {
         let machine = self.routed.group.machine();
         let is_inline = |shard: &ShardId| *shard == self.routed.shard || machine.serves(*shard);
-        let (inline, others): (Vec<_>, Vec<_>) = self.parts.keys().copied().partition(is_inline);
+        let (inline, others): (Vec<_>, Vec<_>) = self.parts().keys().copied().partition(is_inline);
         (inline, self.handler.locate(others))
     }
 
@@ -353,7 +358,7 @@ impl Request {
         locking: Locking,
         prepared: &mut Prepared,
     ) -> Result<(), Reply> {
-        let mut groups = self.handler.probe_suspects(groups, &self.parts, self.limits).await?;
+        let mut groups = self.handler.probe_suspects(groups, self.parts(), self.limits).await?;
         let mut lock_wait = self.limits.lock_wait;
         match locking {
             Locking::Parallel(later_wait) => {
@@ -397,7 +402,7 @@ impl Request {
         lock_wait: Duration,
         prepared: &mut Prepared,
     ) -> Result<(), Reply> {
-        let step = Step::Prepare { attempt, request: &self.routed, parts: &self.parts };
+        let step = Step::Prepare { attempt, request: &self.routed, parts: self.parts() };
         let mut calls = self.handler.call(groups, step, StepLimits { lock_wait, ..self.limits });
         let mut refusals = Vec::new();
         while let Some((_, result)) = calls.next().await {

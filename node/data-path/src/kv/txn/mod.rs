@@ -14,6 +14,7 @@
 
 mod coordinator;
 mod finish;
+mod gets;
 mod holder;
 mod latency;
 mod outbox;
@@ -39,6 +40,7 @@ use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::{ClusterId, GroupId};
 use parking_lot::Mutex;
 
+pub use self::gets::UnconfirmedRead;
 use self::latency::Latencies;
 use self::outbox::Outbox;
 use self::routing::Routes;

@@ -31,6 +31,13 @@ const LATER_LOCK_WAIT: Duration = Duration::from_millis(50);
 impl Request {
     /// Runs a read-only transaction. If its keys change in two tries, or in a slow one, it locks them.
     pub async fn read(self: &Arc<Self>) -> Reply {
+        match self.read_gets().await {
+            Some(reply) => reply,
+            None => Box::pin(self.read_in_rounds()).await,
+        }
+    }
+
+    async fn read_in_rounds(self: &Arc<Self>) -> Reply {
         loop {
             for lock_wait in [self.limits.lock_wait, LATER_LOCK_WAIT] {
                 match self.read_twice(lock_wait).await {
@@ -59,7 +66,7 @@ impl Request {
         let memory = Mutex::new(self.vote_memory());
         let (inline, groups) = self.locate();
         let is_one_group = groups.is_empty();
-        let Some(votes) = self.round(&self.parts, &inline, groups, lock_wait, &memory).await? else {
+        let Some(votes) = self.round(self.parts(), &inline, groups, lock_wait, &memory).await? else {
             return Ok(None);
         };
         let mut evaluations = BTreeMap::new();
