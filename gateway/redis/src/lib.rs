@@ -27,6 +27,7 @@ mod tests;
 mod tree;
 
 pub use commands::export;
+pub use execution::local_replicas::{LocalRead, LocalReplicas};
 pub use resp::parser;
 pub use resp::value::{Protocol, Value};
 pub use server::NodeInfo;

@@ -284,10 +284,15 @@ pub(crate) fn count_lookups(lookups: &mut Lookups, batch: &AtomicBatch, replies:
     if let Some(on_overlay) = batch.effects.lock().lookups.take() {
         return lookups.add(on_overlay);
     }
-    // The only direct commands that read a key reply with its value.
-    for (_, reply) in batch.actions.iter().zip(replies).filter(|(it, _)| it.request.is_get()) {
-        lookups.hits += usize::from(matches!(reply, Value::Bulk(_)));
-        lookups.misses += usize::from(matches!(reply, Value::Null));
+    // The only direct commands that read keys reply with their values.
+    for (action, reply) in batch.actions.iter().zip(replies) {
+        let values = match reply {
+            Value::Array(values) => &values[..],
+            _ if action.request.is_get() => std::slice::from_ref(reply),
+            _ => &[],
+        };
+        lookups.hits += values.iter().filter(|value| matches!(value, Value::Bulk(_))).count();
+        lookups.misses += values.iter().filter(|value| matches!(value, Value::Null)).count();
     }
 }
 

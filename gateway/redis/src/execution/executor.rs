@@ -22,6 +22,7 @@ use super::blocking::{Blocking, Wait};
 use super::direct::{self, LargeReplies};
 use super::forwarding::{Forwarding, Route};
 use super::group_commit::{Form, Place, Queues};
+use super::local_replicas::LocalLoads;
 use super::optimistic::Execution;
 use super::pubsub::Outbox;
 use super::retry::{self, Delay, Next, Waited};
@@ -49,6 +50,7 @@ struct Inner {
     /// Admits one [large](crate::overlay::limits) request at a time.
     large_requests: Resource,
     large_replies: LargeReplies,
+    local_loads: LocalLoads,
     lookups: Mutex<Lookups>,
 }
 
@@ -153,7 +155,7 @@ impl Executor {
             return Box::pin(self.0.queues.submit(self, window, form, place, deadline)).await;
         }
         // A window that only reads causes no conflict, so it shares no commit.
-        Ok(Execution::new(self, window, deadline).finish().await)
+        Ok(Box::pin(async { Execution::new(self, window, deadline).finish().await }).await)
     }
 
     fn form_of(&self, window: &[Arc<AtomicBatch>]) -> Form {
@@ -202,6 +204,7 @@ impl Executor {
             blocking: Blocking::default(),
             large_requests: Resource::new(1),
             large_replies: LargeReplies::default(),
+            local_loads: LocalLoads::default(),
             lookups: Mutex::default(),
         }))
     }
@@ -221,6 +224,10 @@ impl Executor {
     /// Returns the counts of the batches that this node has executed.
     pub fn lookups(&self) -> &Mutex<Lookups> {
         &self.0.lookups
+    }
+
+    pub fn local_loads(&self) -> &LocalLoads {
+        &self.0.local_loads
     }
 
     pub fn forwarding(&self) -> &Forwarding {
@@ -331,8 +338,10 @@ fn shards_of(batches: &[Arc<AtomicBatch>], shards: u32) -> impl Iterator<Item = 
 /// The steps of the requests that cannot be [direct](crate::commands::table::Direct).
 #[derive(Clone, Copy)]
 pub(crate) enum Work {
-    /// A read of the keys or pages that a run has missed.
+    /// A read, at their leaders, of the keys or pages that a run has missed.
     Load,
+    /// Such a read of the node's own replicas.
+    LocalLoad,
     /// An attempt that had to start again.
     Conflict,
     /// A run after the first of its attempt.
@@ -343,5 +352,5 @@ pub(crate) enum Work {
 
 impl Work {
     /// Their labels, in the order of their declaration.
-    pub const NAMES: [&str; 4] = ["load", "conflict", "rerun", "forward"];
+    pub const NAMES: [&str; 5] = ["load", "local_load", "conflict", "rerun", "forward"];
 }

@@ -418,6 +418,8 @@ impl Worker {
         execution.may_move = waiters.iter().all(|waiter| waiter.place == Place::Anywhere);
         if self.state().lock().has_recent_conflict(waiters) {
             execution.reserve_keys();
+        } else {
+            execution.may_use_unconfirmed_keys = self.executor.local_loads().take_turn();
         }
         let outcomes = execution.finish().await;
         if execution.has_conflicted() {

@@ -26,6 +26,7 @@ pub(crate) mod forwarding;
 pub(crate) mod group_commit;
 mod large;
 pub(crate) mod lister;
+pub(crate) mod local_replicas;
 pub(crate) mod optimistic;
 pub(crate) mod peers;
 pub(crate) mod pubsub;

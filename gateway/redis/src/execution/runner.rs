@@ -12,15 +12,14 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::batch::{self, AtomicBatch, BatchOutcome};
 use super::blocking::Served;
-use crate::overlay::Overlay;
+use crate::overlay::working_memory::INLINE_STEPS_MAX;
+use crate::overlay::{INLINE_PAGE_BYTES_MAX, Overlay};
 
 /// How long a script must have run before it is reported as its user's use of a thread.
 const SLOW_SCRIPT: Duration = Duration::from_millis(100);
-/// The commands, their arguments and their collections that may run at once on an async worker thread. Longer
-/// runs get a blocking thread.
+/// The commands and their arguments that may run at once on an async worker thread.
 const INLINE_COMMANDS_MAX: usize = 32;
 const INLINE_ARGUMENTS_MAX: usize = 2048;
-const INLINE_COLLECTION_BYTES_MAX: usize = 128 * 1024;
 
 /// Runs batches for one node.
 pub(super) struct Runner {
@@ -33,7 +32,8 @@ impl Runner {
         Self { gateway, script_threads: Resource::new(SCRIPT_THREADS) }
     }
 
-    /// Calls [`batch::run`], on a blocking thread if it may take long.
+    /// Calls [`batch::run`]. Work that seems short begins on this thread. If it turns out to be long, it
+    /// starts again on a blocking thread, like any other.
     ///
     /// # Errors
     /// Fails if no thread for scripts is free by `deadline`.
@@ -47,10 +47,23 @@ impl Runner {
         let with_script = batches.first().filter(|_| batch::has_script(batches));
         let commands = batch::actions(batches).count();
         let arguments: usize = batch::actions(batches).map(|action| action.request.args.len()).sum();
+        let scripts = batch::actions(batches).filter_map(|action| action.script.as_ref());
         let is_short = commands <= INLINE_COMMANDS_MAX
             && arguments <= INLINE_ARGUMENTS_MAX
             && !overlay.meter.has_permit()
-            && overlay.collection_bytes() <= INLINE_COLLECTION_BYTES_MAX;
+            && overlay.page_bytes() <= INLINE_PAGE_BYTES_MAX
+            && scripts.map(|script| script.expected_steps()).sum::<u64>() < INLINE_STEPS_MAX;
+        if is_short {
+            let meter = overlay.meter.clone();
+            overlay.meter.begin_inline();
+            overlay.begin_run(self.gateway.env().clock.now_ms());
+            let outcomes = batch::run(&mut overlay, &mut served, batches, deadline);
+            if !overlay.meter.end_inline() {
+                return Ok((overlay, served, outcomes));
+            }
+            overlay.meter = meter;
+            served.reset();
+        }
         let batches = batches.to_vec();
         let clock = self.gateway.env().clock.clone();
         let run = move || {
@@ -58,9 +71,6 @@ impl Runner {
             let outcomes = batch::run(&mut overlay, &mut served, &batches, deadline);
             (overlay, served, outcomes)
         };
-        if with_script.is_none() && is_short {
-            return Ok(run());
-        }
         let mut permit = None;
         if let Some(batch) = with_script {
             let acquire = self.script_threads.acquire(batch.call.caller.account(), 1);

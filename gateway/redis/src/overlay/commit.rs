@@ -18,8 +18,8 @@ impl Overlay {
         let observed =
             || self.observed.iter().filter_map(|(key, (_, how))| Some((key, *how, self.loaded.get(key)?)));
         let first_read = observed().next().map(|(.., loaded)| loaded.read);
-        // No read has seen the state of a forecast.
-        let is_as_read = self.forecast.is_none();
+        // No read has seen the state of a forecast, and an unconfirmed key may be older than a `WATCH`.
+        let is_as_read = self.forecast.is_none() && !observed().any(|(.., loaded)| loaded.is_unconfirmed());
         let is_one_read = is_as_read && observed().all(|(.., loaded)| Some(loaded.read) == first_read);
         let is_validated =
             observed().all(|(key, how, _)| self.validated.get(key).is_some_and(|(_, held)| how <= *held));
@@ -30,7 +30,10 @@ impl Overlay {
         let on_keys = watches.iter().filter(|it| !matches!(it.condition, Some(Condition::KeySetVersion(_))));
         let watched: HashSet<&Bytes> = on_keys.filter(|_| is_as_read).map(|watch| &watch.key).collect();
         let compares = observed().filter(|(key, ..)| !watched.contains(*key)).map(|(key, how, loaded)| {
-            let condition = match (how, loaded.metadata) {
+            // Unless it is unchanged, such a key may have expired after the time that the run has seen.
+            let needs_history = loaded.is_unconfirmed() && self.has_observed_time;
+            let condition = match (if needs_history { Observed::Version } else { how }, loaded.metadata) {
+                (_, None) if needs_history => Condition::AbsentSince(loaded.version),
                 (Observed::Version, Some(stored)) => {
                     Condition::unchanged(loaded.version, stored.expiry.map_or(0, Expiry::at_ms))
                 }

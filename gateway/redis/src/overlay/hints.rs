@@ -13,7 +13,7 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_types::keys::{generation_of, split_database};
 use flotilla_types::shares::Account;
 
-use super::{Loaded, Metadata, Overlay, Root, SMALL_VALUE_BYTES_MAX, Type};
+use super::{ABSENT, Loaded, Metadata, Overlay, Root, SMALL_VALUE_BYTES_MAX, Type};
 use crate::overlay::page_cache::PageCache;
 
 /// The values that one run may guess, and the rows of a commit that are remembered.
@@ -68,7 +68,8 @@ impl Guesses {
         {
             let metadata = Some(Metadata { kind, length: value.len(), expiry: None });
             let root = if kind == Type::String { None } else { Root::decode(kind, &value) };
-            let row = Loaded { metadata, value: Some(value), root, version: 0, read: 0 };
+            let row =
+                Loaded { metadata, value: Some(value), root, version: 0, read: 0, source: ABSENT.source };
             self.rows.insert(key.clone(), Guess { row, has_read_expiry: false });
         }
     }

@@ -33,6 +33,7 @@ mod pages;
 mod readahead;
 #[cfg(test)]
 mod tests;
+pub(crate) mod unconfirmed;
 pub(crate) mod working_memory;
 
 use std::collections::{HashMap, HashSet};
@@ -64,7 +65,8 @@ pub(crate) use self::lookups::Lookups;
 use self::page_cache::PageCache;
 use self::pages::PageSet;
 use self::readahead::Readahead;
-use self::working_memory::Meter;
+use self::unconfirmed::Source;
+use self::working_memory::{INLINE_STEPS_MAX, Meter};
 use crate::resp::error;
 use crate::resp::value::Value;
 
@@ -72,6 +74,8 @@ use crate::resp::value::Value;
 const TIME_PER_ROW: Duration = Duration::from_micros(200);
 /// A value up to this size is kept even if only its metadata was needed, because a later command may need it.
 const SMALL_VALUE_BYTES_MAX: usize = 4 * 1024;
+/// The memory of its pages beyond which a run needs a blocking thread.
+pub(crate) const INLINE_PAGE_BYTES_MAX: usize = 512 * 1024;
 
 /// Why a command or a script ended without a result.
 #[derive(Debug)]
@@ -125,10 +129,12 @@ struct Loaded {
     version: u64,
     /// Keys with the same number were read atomically.
     read: usize,
+    source: Source,
 }
 
 /// The guess for a key that is not loaded.
-static ABSENT: Loaded = Loaded { metadata: None, value: None, root: None, version: 0, read: 0 };
+static ABSENT: Loaded =
+    Loaded { metadata: None, value: None, root: None, version: 0, read: 0, source: Source::LinearizableRead };
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Observed {
@@ -222,6 +228,8 @@ pub(crate) struct Overlay {
     has_observed_time: bool,
     /// Whether this run or an earlier one has. TTLs then count from `now_ms`, and not from their load.
     uses_node_clock: bool,
+    /// Whether this run has called [`Overlay::observe_ttl`].
+    has_observed_ttl: bool,
     consumption: Consumption,
 }
 
@@ -316,6 +324,10 @@ impl Overlay {
         read_names: impl Iterator<Item = &'k Bytes>,
         command: impl FnOnce(&mut Self) -> Result<Value, Stop>,
     ) -> Result<Value, Stop> {
+        if self.meter.inline_steps().is_some() && self.page_bytes() > INLINE_PAGE_BYTES_MAX {
+            self.meter.charge_steps(INLINE_STEPS_MAX);
+            return Err(Stop::Missing);
+        }
         self.meter.begin_command();
         let missing_pages = self.pages.missing_count();
         let lookups = self.lookups_of(read_names);
@@ -675,6 +687,7 @@ impl Overlay {
         self.has_guessed = false;
         self.has_read_due_key = false;
         self.has_observed_time = false;
+        self.has_observed_ttl = false;
         // Wrong guesses can lead each run to other keys.
         if self.loaded.len() > self.limits.txn.keys {
             self.loaded.retain(|key, _| self.observed.contains_key(key));
@@ -798,8 +811,19 @@ impl Overlay {
         self.is_run_valid
     }
 
-    /// Adds the results of gets that were executed atomically. Returns the size of the values that it keeps.
+    /// Calls [`Self::load_from`] for a linearizable read.
+    #[cfg(test)]
     pub fn load(&mut self, gets: impl IntoIterator<Item = ((Bytes, Need), Reply)>) -> Result<usize, Error> {
+        self.load_from(Source::LinearizableRead, gets)
+    }
+
+    /// Adds the results of one read, which is atomic if it is linearizable. Returns the size of the values
+    /// that it keeps.
+    pub fn load_from(
+        &mut self,
+        source: Source,
+        gets: impl IntoIterator<Item = ((Bytes, Need), Reply)>,
+    ) -> Result<usize, Error> {
         let before = self.check_load_limit()?;
         self.reads += 1;
         let gets: Vec<_> = gets.into_iter().collect();
@@ -826,15 +850,18 @@ impl Overlay {
             self.loaded_bytes += value.as_ref().map_or(0, Bytes::len);
             let root =
                 value.as_ref().filter(|_| kind != Type::String).and_then(|row| Root::decode(kind, row));
-            let loaded = Loaded { metadata, value, root, version: reply.version, read: self.reads };
-            let is_as_guessed = self.check_guess(&key, &loaded);
+            let loaded = Loaded { metadata, value, root, version: reply.version, read: self.reads, source };
+            self.is_run_valid &= match self.loaded.get(&key) {
+                Some(earlier) => earlier.is_confirmed_by(&loaded),
+                None => self.check_guess(&key, &loaded),
+            };
             let earlier = self.loaded.insert(key, loaded);
+            self.loaded_bytes -= earlier.and_then(|it| it.value).map_or(0, |value| value.len());
             if self.may_guess && metadata.is_some() {
                 self.readahead.record_hit();
             }
-            self.is_run_valid &= is_as_guessed && earlier.is_none();
         }
-        Ok(self.check_load_limit()? - before)
+        Ok(self.check_load_limit()?.saturating_sub(before))
     }
 
     /// Records that the comparisons of [`Self::to_txn`] have held, with no key missing.

@@ -59,6 +59,7 @@ use crate::commands::table::{self, Flags, Request};
 use crate::execution::batch::{AtomicBatch, BatchOutcome};
 use crate::execution::blocking;
 use crate::execution::executor::Executor;
+use crate::execution::local_replicas::LocalReplicas;
 use crate::execution::pubsub::{Subscriber, Subscriptions};
 use crate::overlay::limits::request_bytes_max;
 use crate::resp::error::OutcomeUnknown;
@@ -116,6 +117,12 @@ impl RedisServer {
         serving_check: impl Fn() -> Option<String> + Send + Sync + 'static,
     ) -> Self {
         Self { server: Server::new(Executor::new(gateway.clone()), access, info, Box::new(serving_check)) }
+    }
+
+    /// Lets commands read the node's own `replicas` wherever a commit or a stamp confirms the result. Only
+    /// the first call has an effect.
+    pub fn set_local_replicas(&self, replicas: impl LocalReplicas) {
+        self.server.executor.local_loads().replicas.get_or_init(|| Box::new(replicas));
     }
 
     /// Returns the counts of commands and connections.

@@ -97,6 +97,7 @@ pub(super) struct Server {
     counts_keys_from: Mutex<Instant>,
     settings: config::Settings,
     cursors: scan::Cursors,
+    count_pauses: keyspace::CountPauses,
     leaders: cluster::LeaderCache,
     sentinel: sentinel::Sentinel,
 }
@@ -116,6 +117,7 @@ impl Server {
             counts_keys_from: Mutex::new(Instant::now()),
             settings: config::Settings::default(),
             cursors: scan::Cursors::default(),
+            count_pauses: keyspace::CountPauses::default(),
             leaders: cluster::LeaderCache::default(),
             sentinel: sentinel::Sentinel::default(),
         })

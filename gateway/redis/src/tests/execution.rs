@@ -24,14 +24,14 @@ use crate::resp::value::Value;
 
 const NOW: &str = "local time = redis.call('time') local now = time[1] * 1000 + time[2] / 1000";
 
-struct Fixture {
-    store: Store,
-    executor: Executor,
+pub(super) struct Fixture {
+    pub store: Store,
+    pub executor: Executor,
     scripts: Scripts,
 }
 
 impl Fixture {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let store = Store::default();
         // Even a large request then loads at most 32 MiB.
         let env = Environment { memory: MemoryBudget::new(512 << 20), ..store.environment() };
@@ -51,15 +51,15 @@ impl Fixture {
     }
 
     /// Without a topology, the executor cannot tell that a window spans groups.
-    async fn wait_for_topology(&self) {
+    pub async fn wait_for_topology(&self) {
         drop(self.executor.gateway().begin(call().deadline()).await.expect("a topology"));
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    pub fn state(&self) -> MutexGuard<'_, State> {
         self.store.0.lock()
     }
 
-    fn loads_and_commits(&self) -> (u64, u64) {
+    pub fn loads_and_commits(&self) -> (u64, u64) {
         let state = self.state();
         (state.loads, state.commits)
     }
@@ -73,7 +73,7 @@ impl Fixture {
         Arc::new(AtomicBatch::new(call(), 0, actions))
     }
 
-    async fn eval(&self, text: &str, keys: &[&str]) -> BatchOutcome {
+    pub async fn eval(&self, text: &str, keys: &[&str]) -> BatchOutcome {
         execute(&self.executor, self.script(text, keys)).await
     }
 
@@ -83,8 +83,18 @@ impl Fixture {
     }
 }
 
-fn done(reply: i64) -> BatchOutcome {
+pub(super) fn done(reply: i64) -> BatchOutcome {
     BatchOutcome::Done(vec![Value::Integer(reply)])
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_that_turns_out_to_be_long_starts_again_and_takes_effect_once() {
+    let fixture = Fixture::new();
+    let text = "local n = redis.call('incr', KEYS[1]) for i = 1, n == 4 and 1e6 or 0 do end return n";
+    for count in 1..=5 {
+        assert_eq!(fixture.eval(text, &["n"]).await, done(count));
+    }
+    assert_eq!(fixture.loads_and_commits(), (5, 5));
 }
 
 #[tokio::test(start_paused = true)]

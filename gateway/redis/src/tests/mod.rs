@@ -3,10 +3,12 @@
 mod blocking;
 mod client;
 mod connection;
+mod direct_reads;
 mod execution;
 mod forwarding;
 mod hashes_sets_lists;
 mod large;
+mod local_replicas;
 mod paging;
 mod pubsub;
 mod role;

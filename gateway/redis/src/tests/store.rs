@@ -49,6 +49,10 @@ pub(super) struct State {
     /// How long each message takes to arrive.
     pub latency: Duration,
     version: u64,
+    /// The latest version at the latest deletion.
+    removed: u64,
+    /// The keys that were read, with repetitions.
+    pub gets: u64,
     /// The requests that only get keys.
     pub loads: u64,
     /// The requests that write, whether or not their comparisons held.
@@ -143,12 +147,13 @@ impl State {
         reply
     }
 
-    fn apply(&mut self, op: &Op) -> Reply {
+    pub fn apply(&mut self, op: &Op) -> Reply {
         if !matches!(op.kind, Some(Kind::Txn(_))) && op.key().is_some_and(|key| split_database(key).is_none())
         {
             self.page_reads += u64::from(op.is_read_only());
             self.page_writes += u64::from(!op.is_read_only());
         }
+        self.gets += u64::from(matches!(op.kind, Some(Kind::Get(_))));
         match op.kind.as_ref().expect("an operation") {
             Kind::Get(get) => match self.rows.get(&get.key).cloned() {
                 Some((value, version, kind)) => {
@@ -174,6 +179,7 @@ impl State {
             Kind::KeepAlive(keep_alive) => self.expire(&keep_alive.key, keep_alive.ttl_ms, 0),
             Kind::Delete(delete) => {
                 let code = if self.rows.remove(&delete.key).is_some() { Code::Ok } else { Code::NoKey };
+                self.removed = self.version;
                 Reply { code: code.into(), ..Reply::default() }
             }
             Kind::Txn(txn) if self.touched_bytes(&txn.then_ops) > txn.limits().bytes => {
@@ -219,6 +225,7 @@ impl State {
                     && self.deadlines.get(&compare.key).is_none_or(|at_ms| *at_ms <= seen.expires_at_ms)
             }
             Some(Condition::Exists(exists)) => row.is_some() == *exists,
+            Some(Condition::AbsentSince(version)) => row.is_none() && self.removed <= *version,
             other => panic!("unexpected {other:?}"),
         }
     }

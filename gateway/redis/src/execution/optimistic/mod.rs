@@ -21,7 +21,9 @@
 //! request.
 //!
 //! An attempt keeps no value from an earlier one, and no batch joins after the first read. Every read is
-//! therefore made between the request and the reply of each batch.
+//! therefore made between the request and the reply of each batch. The first attempt may instead take
+//! [unconfirmed](crate::overlay::unconfirmed) keys from the node's replicas. If it fails, it does not count
+//! as a loss.
 
 mod commit;
 mod load;
@@ -70,6 +72,8 @@ pub(crate) struct Execution<'a> {
     /// Whether the execution may end without outcomes, so that its batches are
     /// [forwarded](super::forwarding).
     pub may_move: bool,
+    /// Whether keys may still be loaded from the node's own replicas.
+    pub may_use_unconfirmed_keys: bool,
     /// Set once the execution waits or runs as a large request.
     pub has_become_large: Option<&'a AtomicBool>,
     /// Whether the latest load has found a key contended.
@@ -114,6 +118,7 @@ impl<'a> Execution<'a> {
         Self {
             served: Served::default(),
             may_move: false,
+            may_use_unconfirmed_keys: false,
             has_become_large: None,
             has_found_contention: false,
             earlier_versions: HashMap::new(),
@@ -162,8 +167,21 @@ impl<'a> Execution<'a> {
     async fn attempt_until_decided(&mut self) -> Vec<BatchOutcome> {
         let error = loop {
             let started = Instant::now();
-            let step = match Box::pin(self.attempt()).await {
-                Ok(Some(outcomes)) => return outcomes,
+            let result = Box::pin(self.attempt()).await;
+            self.may_use_unconfirmed_keys = false;
+            let step = match result {
+                Ok(Some(outcomes)) => {
+                    if self.overlay.has_unconfirmed_keys() {
+                        self.executor.local_loads().record_success();
+                    }
+                    return outcomes;
+                }
+                Ok(None) if self.overlay.has_unconfirmed_keys() => {
+                    self.executor.count(Work::Conflict);
+                    self.executor.local_loads().record_failure();
+                    self.replace_overlay(self.overlay.for_retry(None));
+                    continue;
+                }
                 Ok(None) => self.step_after_conflict(started),
                 Err(error) => retry::after_error(error, self.failure(started.elapsed())),
             };
@@ -418,6 +436,10 @@ impl<'a> Execution<'a> {
             }
             if self.is_behind_time() || self.overlay.has_stale_pages() || self.must_hold_keys() {
                 return Ok(None);
+            }
+            if outcomes.is_some() && self.overlay.is_run_valid() && self.overlay.reload_unconfirmed_keys() {
+                self.may_use_unconfirmed_keys = false;
+                continue;
             }
             if let Some(outcomes) = outcomes.take().filter(|_| self.overlay.is_run_valid()) {
                 if self.overlay.reload_lagging_keys() {
