@@ -121,7 +121,9 @@ pub(crate) fn assess(
     let groups = state.live_groups().count();
     let step = (1..=nodes).find(|count| (count * replicas.min(nodes)).is_multiple_of(nodes))?;
     let demand = Demand::new(state, measured);
-    let is_uneven = !groups.is_multiple_of(step);
+    // Replicas that are uneven only while a node is down must not get groups for good.
+    let are_all_up = state.registry().nodes.iter().filter(|record| !record.drained).count() == nodes;
+    let is_uneven = are_all_up && !groups.is_multiple_of(step);
     let disk = measured.filling_node.filter(|_| is_uneven).map(|node| Shortage::Disk { node });
     let between_nodes = disk.or_else(|| demand.cpu_shortage()).filter(|_| groups < nodes);
     let shortage = between_nodes.or_else(|| demand.apply_shortage())?;

@@ -174,6 +174,10 @@ fn filling_disk_evens_out_the_replicas() {
     for (nodes, groups) in [(3, 1), (4, 4), (6, 2), (7, 7)] {
         let mut cluster = Cluster::new(nodes);
         cluster.measured.filling_node = Some(1);
+        let availability = |node| if node == 6 { Availability::Down } else { Availability::Up };
+        let state = &cluster.ctrler.state_machine;
+        let growth = growth::assess(state, &cluster.measured, availability, |_, _| false).unwrap();
+        assert!(nodes < 6 || growth.shortage.is_none(), "node 6 may return: {growth}");
         assert_eq!(cluster.grow_under(IDLE, IDLE), [groups; 4]);
     }
 }
