@@ -3,6 +3,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use flotilla_env::net::Routes;
 use flotilla_node_base::error::NodeError;
 use flotilla_node_data::identity_check::Callers;
 use flotilla_node_data::{NodeContext, checked_service};
@@ -10,7 +11,6 @@ use flotilla_proto::freeze_v1::freeze_service_server::FreezeServiceServer;
 use flotilla_proto::migration_v1::migration_service_server::MigrationServiceServer;
 use flotilla_proto::restore_v1::restore_service_server::RestoreServiceServer;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
-use tonic::service::RoutesBuilder;
 
 use crate::cut::backlog;
 use crate::freeze_service::FreezeHandler;
@@ -60,7 +60,7 @@ impl BackupContext {
     }
 
     /// Adds the gRPC services for migrations, freezes and restores.
-    pub fn add_services(&self, routes: &mut RoutesBuilder) {
+    pub fn add_services(&self, routes: &mut Routes) {
         let context = &self.context;
         let migration = MigrationHandler::new(self.clone());
         let freeze = FreezeHandler { context: self.clone() };
