@@ -24,7 +24,7 @@ use crate::failover::rpc_to_leader;
 use crate::retry::AttemptTarget;
 use crate::retry_loop::{RetryableRequest, call_with_retry};
 
-/// The most rows of a fetch on an application's command stream. A longer one is an RPC of its own, which adds
+/// The most rows of a fetch on the command stream. A longer one is usually an RPC of its own, which adds
 /// little to its cost and keeps it from delaying the replies to other operations.
 const STREAMED_ROWS_MAX: u32 = 256;
 /// The timeout of one attempt to count the keys of a group, which may read 128 MiB from a slow disk.
@@ -179,10 +179,14 @@ impl ScanPageCall {
         context: &ClientContext,
         target: &AttemptTarget,
     ) -> Result<ScanResponse, EndpointError> {
+        let request = &self.request;
+        let is_short = (1..=STREAMED_ROWS_MAX).contains(&request.limit);
         let is_for_stream = match context.is_embedded {
             // The limit on values that a gateway's stream has is that of gets, so a scan must name its own.
-            true => self.request.value_bytes_max != 0 && !is_count(&self.request),
-            false => (1..=STREAMED_ROWS_MAX).contains(&self.request.limit),
+            true if request.value_bytes_max == 0 || is_count(request) => false,
+            // That stream is for large replies, and most scans end with a first page that is small.
+            true => is_short || request.keys_only || request.cursor.is_empty(),
+            false => is_short,
         };
         if is_for_stream && self.request.fits_command_stream() {
             return self.send_on_stream(context, target).await;

@@ -180,7 +180,7 @@ impl ShardKv {
     /// Returns true only if the scan may read `shard` and would find no row. It does not touch the shard's
     /// state, and relies on the check of the first shard for what concerns the whole group.
     fn is_known_empty(&self, shard: ShardId, query: &ScanQuery) -> bool {
-        !query.include_sealed && self.shards.get(shard).is_some_and(|it| it.is_serving() && !it.has_rows())
+        !query.include_sealed && self.shards.is_idle(shard)
     }
 
     fn add_to_merge(

@@ -120,8 +120,8 @@ impl CommandHandler {
     fn record_scan(&self, scan: &ScanQuery, page: &ScanPage) {
         let counters = &self.context.loads.counters;
         let shards = self.context.topology.shard_count().max(1);
-        let read = if page.read_shards.is_empty() { &scan.shards[..1] } else { &page.read_shards[..] };
-        counters.record_page(read.iter().copied());
+        let first = scan.shards.first().filter(|_| page.read_shards.is_empty());
+        counters.record_page(page.read_shards.iter().chain(first).copied());
         for row in &page.rows {
             counters.record_op(shard_of_key(&row.key, shards), &row.key, Access::Row, row.value.len());
         }
