@@ -19,7 +19,7 @@ use crate::api::GroupRecord;
 use crate::state_machine::ShardCtrler;
 
 /// The use of a node's CPUs from which it is short of them, and up to which it has some to spare.
-const SHORT_PERCENT: u32 = 85;
+const SHORT_PERCENT: u32 = 80;
 const SPARE_PERCENT: u32 = 75;
 /// The use up to which a node is worth a new group. Above it, the smaller batches cost about as much as the
 /// node can add. Nodes on one host report the same use, so none of them counts as relief for another.

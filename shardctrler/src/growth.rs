@@ -82,7 +82,8 @@ impl fmt::Display for Growth {
             0 => write!(f, "auto-groups")?,
             _ => write!(f, "groups-per-node={groups_per_node}")?,
         }
-        write!(f, " asks for {wanted} group{} on {nodes} node{}", noun(wanted), noun(nodes))?;
+        let at_least = if groups_per_node == 0 && groups > wanted { " at least" } else { "" };
+        write!(f, " asks for{at_least} {wanted} group{} on {nodes} node{}", noun(wanted), noun(nodes))?;
         if let Some(shortage) = self.shortage {
             write!(f, ", because {shortage}")?;
         } else if declined > 0 {
@@ -96,6 +97,9 @@ impl fmt::Display for Growth {
             Some(blocker) => write!(f, "; {blocker}"),
             None if self.shortage.is_some() => write!(f, "; the controller creates the rest if that lasts"),
             None if groups < wanted => write!(f, "; the controller is about to create the rest"),
+            None if groups > wanted && groups_per_node == 0 => {
+                write!(f, "; those added for load or by hand stay until flotilla ctl leave")
+            }
             None if groups > wanted => write!(f, "; groups are removed only by flotilla ctl leave"),
             None => Ok(()),
         }

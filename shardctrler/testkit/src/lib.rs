@@ -113,7 +113,8 @@ impl TestCtrler {
     /// Registers `node` in `zone`.
     pub fn add_node(&mut self, node: u64, zone: &str) {
         let Kind::Register(request) = register(node, 100 + node) else { unreachable!() };
-        self.apply_ok(Kind::Register(Register { zone: zone.to_owned(), ..request }));
+        let cluster_version_max = self.state_machine.latest_config().cluster_version;
+        self.apply_ok(Kind::Register(Register { zone: zone.to_owned(), cluster_version_max, ..request }));
     }
 
     /// Like [`Self::apply`], but panics if the command is refused.
