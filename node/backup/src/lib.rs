@@ -55,6 +55,7 @@ mod cut;
 mod cutover;
 mod dump_file;
 mod dumper;
+mod file_permits;
 mod freeze;
 mod freeze_service;
 mod job_client;

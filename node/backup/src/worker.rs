@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info, info_span, warn};
 
 use super::dumper::{self, DumpError};
+use super::file_permits::{FILE_PERMITS, permits_for};
 use super::job_client::JobRpcError;
 use super::uploader::{FileUploader, UploadError};
 use super::{schedule, target};
@@ -138,7 +139,7 @@ impl MigrationWorker {
                 stop,
                 target_health: Mutex::default(),
                 dump_key: OnceLock::new(),
-                dump_permits: Semaphore::new(CONCURRENT_DUMPS_MAX),
+                dump_permits: Semaphore::new(CONCURRENT_DUMPS_MAX * FILE_PERMITS),
             };
             let (migration, gid, _) = key;
             self.context.env.spawner.spawn(assignment.run().instrument(info_span!(
@@ -442,7 +443,7 @@ impl Assignment {
         };
         let missing = files.iter().filter(|file| !is_staged(file));
         let dumps = missing.map(|file| self.dump_file(job, file).boxed());
-        let concurrency = CONCURRENT_DUMPS_MAX + CONCURRENT_RECORDS_MAX;
+        let concurrency = CONCURRENT_DUMPS_MAX * FILE_PERMITS + CONCURRENT_RECORDS_MAX;
         stream::iter(dumps.collect::<Vec<_>>()).buffer_unordered(concurrency).try_collect::<()>().await?;
         // Other groups may take hours. Wait here instead of starting another step, which would fetch the
         // files of all groups from the controller again.
@@ -464,7 +465,7 @@ impl Assignment {
     /// Dumps one file, and records its metadata in the job.
     async fn dump_file(&self, job: &Job, file: &DumpFile) -> Result<(), WorkerError> {
         let key = self.dump_key(job)?;
-        let permit = self.dump_permits.acquire().await;
+        let permit = self.dump_permits.acquire_many(permits_for(file.planned_bytes)).await;
         let meta = dumper::dump_file(&self.worker.context, job, file, key, &self.stop).await;
         drop(permit);
         let meta = meta.map_err(|error| self.classify_dump_error(&error, job))?;

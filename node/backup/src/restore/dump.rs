@@ -18,6 +18,7 @@ use super::importer::Importer;
 use super::progress::ProgressReporter;
 use super::readers::{CONCURRENT_FILES_MAX, ReaderPool};
 use crate::BackupContext;
+use crate::file_permits::FILE_PERMITS;
 use crate::target::{RequestedLocation, open_location};
 
 /// The maximum number of groups that import files concurrently.
@@ -94,8 +95,8 @@ impl Dump {
                 Ok(())
             }));
         }
-        let groups =
-            groups.into_values().map(|files| run_concurrently(files, CONCURRENT_FILES_MAX)).collect();
+        let files_max = CONCURRENT_FILES_MAX * FILE_PERMITS;
+        let groups = groups.into_values().map(|files| run_concurrently(files, files_max)).collect();
         run_concurrently(groups, CONCURRENT_GROUPS_MAX).await
     }
 }

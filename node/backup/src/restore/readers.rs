@@ -27,13 +27,14 @@ use super::dump::Dump;
 use super::importer::{FileImport, Importer};
 use super::location;
 use crate::BackupContext;
+use crate::file_permits::{FILE_PERMITS, permits_for};
 use crate::target;
 
-/// The number of small files that a node reads concurrently for one restore. Each buffers some megabytes, so
+/// The number of ordinary files that a node reads concurrently for one restore. Each buffers some megabytes, so
 /// this bounds the memory use regardless of the dump's size.
 pub const CONCURRENT_FILES_MAX: usize = 6;
-/// The number of small files that a large file counts as.
-const LARGE_FILE_PERMITS: u32 = 2;
+/// A large file counts as two ordinary ones.
+const LARGE_FILE_PERMITS: u32 = 2 * FILE_PERMITS as u32;
 /// A file is large if its uncompressed size is at least this multiple of `bulk_bytes_min`, which makes 8 MiB
 /// by default. A smaller file is not worth another connection to the object store.
 const LARGE_FILE_SSTS_MIN: u64 = 16;
@@ -87,15 +88,17 @@ impl<'r> ReaderPool<'r> {
             }
         }
         let Some(import) = begin().await? else { return Ok(()) };
-        let _permit = self
-            .acquire_permits(&context.identity.peer_address, if is_large { LARGE_FILE_PERMITS } else { 1 })
-            .await;
+        let permits = if is_large { LARGE_FILE_PERMITS } else { permits_for(file.raw_bytes) };
+        let _permit = self.acquire_permits(&context.identity.peer_address, permits).await;
         import.run(&self.dump.target).await
     }
 
     async fn acquire_permits(&self, address: &str, count: u32) -> OwnedSemaphorePermit {
         let files_max = CONCURRENT_FILES_MAX.min(restore_files(&self.importer.context.options.settings));
-        let new = || ReaderNode { permits: Arc::new(Semaphore::new(files_max)), cooldown_until: None };
+        let new = || ReaderNode {
+            permits: Arc::new(Semaphore::new(files_max * FILE_PERMITS)),
+            cooldown_until: None,
+        };
         let permits = self.nodes.lock().entry(address.to_owned()).or_insert_with(new).permits.clone();
         permits.acquire_many_owned(count).await.expect("the semaphore is never closed")
     }
