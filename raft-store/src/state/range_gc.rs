@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{EngineError, StateMachine, WriteBatch};
+use tokio::time::{Instant, sleep};
 
 use super::view::{Replica, clamp_to_state_machine_keys};
 use crate::blocking::blocking;
@@ -19,6 +20,10 @@ use crate::blocking::blocking;
 /// The delay per stagger phase. If all replicas of a large group ran range GC at once, it would slow a whole
 /// quorum and raise commit latency.
 const GC_STAGGER: Duration = Duration::from_secs(1);
+/// After a pass, the next one waits for this many times its duration, up to [`REST_MAX`]. A pass visits every
+/// shard, so one for each of thousands of moves would cost more than the moves.
+const REST_FACTOR: u32 = 20;
+const REST_MAX: Duration = Duration::from_secs(5);
 
 /// Runs range GC once at the start, and again whenever the GC epoch changes or a snapshot is installed.
 ///
@@ -32,6 +37,7 @@ pub(crate) async fn run_range_gc<M: StateMachine>(
     let mut gc_trigger = replica.gc_trigger.subscribe();
     loop {
         gc_trigger.mark_unchanged();
+        let started = Instant::now();
         if let Err(error) = blocking(|| delete_garbage_ranges(&replica)) {
             // Not fatal, because no response depends on these keys. If the storage is broken, apply or a read
             // will stop the replica.
@@ -40,6 +46,7 @@ pub(crate) async fn run_range_gc<M: StateMachine>(
                 "range GC failed; the garbage stays on disk until the next pass"
             );
         }
+        sleep((started.elapsed() * REST_FACTOR).min(REST_MAX)).await;
         if gc_trigger.changed().await.is_err() {
             return;
         }
@@ -48,7 +55,7 @@ pub(crate) async fn run_range_gc<M: StateMachine>(
             db.engine.size_bytes()
         };
         if phase > 0 && blocking(bytes) >= staggered_bytes_min {
-            tokio::time::sleep(GC_STAGGER * phase).await;
+            sleep(GC_STAGGER * phase).await;
         }
     }
 }
