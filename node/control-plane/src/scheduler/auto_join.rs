@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{PlanJoinResponse, Registry};
+use flotilla_proto::ctrl_v1::PlanJoinResponse;
 use flotilla_proto::format;
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
-use flotilla_shardctrler::api::command::{AutoJoin, Join, Kind, NewGroup};
+use flotilla_shardctrler::api::command::{AutoJoin, Join, Kind};
 use flotilla_shardctrler::api::settings::GROUPS_PER_NODE_DELAY_SECONDS;
 use flotilla_shardctrler::api::{Code, Command};
 use flotilla_shardctrler::demand::{CpuUse, Measurements};
@@ -85,16 +85,6 @@ fn measure(scheduler: &Scheduler, machine: &ShardCtrler) -> Measurements {
     measured
 }
 
-/// Lists first, in each of `groups`, a node that leads the fewest groups. The first replica usually wins the
-/// first election, which saves a leader transfer.
-fn prefer_idle_leaders(liveness: &Liveness, registry: &Registry, groups: &mut [NewGroup]) {
-    let mut leaders: Vec<u64> = registry.groups.iter().filter_map(|group| liveness.leader(group)).collect();
-    for group in groups {
-        group.nodes.sort_by_cached_key(|node| leaders.iter().filter(|leader| *leader == node).count());
-        leaders.extend(group.nodes.first());
-    }
-}
-
 /// Answers `PlanJoin`.
 ///
 /// # Errors
@@ -118,6 +108,8 @@ pub fn plan_join(liveness: &Liveness, machine: &ShardCtrler, count: u32) -> Resu
 pub struct AutoJoiner {
     /// While groups are missing, the target and since when it has had that value.
     wanted: Option<(usize, Instant)>,
+    /// The node that led each group at the previous poll.
+    leaders: Vec<Option<u64>>,
     /// The blocker that was logged last.
     logged: Option<String>,
 }
@@ -131,8 +123,10 @@ impl AutoJoiner {
             *self = Self::default();
             return;
         };
-        // A shortage during shard moves or a repair may be caused by them.
-        let is_disturbed = growth.shortage.is_some() && growth.blocker.is_some();
+        // Shard moves or a repair may be the cause of a shortage, and a leader's transfer may have ended it.
+        let leaders = machine.live_groups().map(|group| liveness.leader(group)).collect();
+        let have_leaders_moved = std::mem::replace(&mut self.leaders, leaders) != self.leaders;
+        let is_disturbed = growth.shortage.is_some() && (growth.blocker.is_some() || have_leaders_moved);
         self.wanted.take_if(|(wanted, _)| *wanted != growth.wanted || is_disturbed);
         let (_, since) = self.wanted.get_or_insert_with(|| (growth.wanted, Instant::now()));
         let delay =
@@ -147,13 +141,10 @@ impl AutoJoiner {
             }
             return;
         }
-        let Ok(mut groups) = growth::place(&machine, growth.missing(), |node| availability(liveness, node))
+        let Ok(groups) = growth::place(&machine, growth.missing(), |node| availability(liveness, node))
         else {
             return;
         };
-        if growth.shortage.is_some() {
-            prefer_idle_leaders(liveness, machine.registry(), &mut groups);
-        }
         let created = format::groups(groups.iter().map(|group| group.gid));
         let request = AutoJoin { revision: machine.registry().revision, join: Some(Join { groups }) };
         let command = Command { request_id: 0, now_ms: 0, kind: Some(Kind::AutoJoin(request)) };
