@@ -64,14 +64,10 @@ pub(crate) async fn fetch_page(
     let limits = client.group_limits(shard);
     let _permit = client.acquire_call_permit(&limits, deadline).await?;
     let mut options = client.call_options(shard, deadline);
-    if is_count(&request) {
+    if request.validation.is_some_and(|it| it.output() == ScanOutput::Count) {
         options.attempt_timeout = COUNT_ATTEMPT_TIMEOUT;
     }
     call_with_retry(client.context(), &ScanPageCall { request, shard }, options).await
-}
-
-fn is_count(request: &ScanRequest) -> bool {
-    request.validation.is_some_and(|it| it.output() == ScanOutput::Count)
 }
 
 impl Client {
@@ -183,7 +179,7 @@ impl ScanPageCall {
         let is_short = (1..=STREAMED_ROWS_MAX).contains(&request.limit);
         let is_for_stream = match context.is_embedded {
             // The limit on values that a gateway's stream has is that of gets, so a scan must name its own.
-            true if request.value_bytes_max == 0 || is_count(request) => false,
+            true if request.value_bytes_max == 0 => false,
             // That stream is for large replies, and most scans end with a first page that is small.
             true => is_short || request.keys_only || request.cursor.is_empty(),
             false => is_short,

@@ -1,7 +1,8 @@
 //! The [`ScanSummary`] of a page, with which a client validates its reads of several groups, and counts.
 //!
 //! `client/src/scan/validation.rs` explains the protocol. A count reads each shard on its own, because it
-//! needs no order, and takes that of a whole database from the shard's statistics where it can.
+//! needs no order, and takes that of a whole database from the shard's statistics where it can. If a range
+//! has most keys of its database, it reads the others and subtracts them.
 
 use std::ops::ControlFlow;
 
@@ -15,7 +16,7 @@ use crate::api::{
     ShardVersions,
 };
 use crate::expiry::Visibility;
-use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace};
+use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace, ShardPrefix};
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
 use crate::values::DataRow;
@@ -35,6 +36,11 @@ struct Tally {
     /// The result that takes the place of the count.
     held: Option<QueryResult>,
     buffer: RowBuffer,
+    /// Whether the range had most of the keys of the previous shard. Hashing makes the shards alike.
+    has_most_keys: bool,
+    /// What has been read outside the range. It has limits of its own, so that it fails no count.
+    outside_rows: usize,
+    outside_bytes: usize,
 }
 
 impl ShardKv {
@@ -178,6 +184,17 @@ impl ShardKv {
         let [start, end] =
             [&query.start, &query.end].map(|it| state.prefix(shard).key(KeySpace::Data, &[it]));
         let has_ttls = state.databases.counts().any(|count| count.expiring > 0);
+        let database = split_database(&query.start).map_or(0, |(database, _)| database);
+        let stored = state.databases.counts().nth(database.into()).map_or(0, |count| count.keys);
+        if !has_ttls
+            && tally.has_most_keys
+            && let Some(outside) =
+                count_outside(rows, query, state.prefix(shard), database, stored / 2, tally)?
+        {
+            tally.summary.count += stored - outside;
+            return Ok(());
+        }
+        let count_before = tally.summary.count;
         let mut result = Ok(());
         rows.scan_with(&start, &end, &mut |key, value| {
             if tally.read_rows >= COUNT_ROWS_MAX || tally.read_bytes >= COUNT_BYTES_MAX {
@@ -216,8 +233,41 @@ impl ShardKv {
             let is_done = tally.held.is_some() || tally.summary.count > count_max;
             if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
+        tally.has_most_keys = tally.summary.count - count_before > stored / 2;
         result
     }
+}
+
+/// Returns the number of a shard's rows in `database` that are not in the range, unless it exceeds `rows_max`
+/// or the count has read too many such rows.
+fn count_outside(
+    rows: &dyn Reader,
+    query: &ScanQuery,
+    prefix: ShardPrefix,
+    database: u8,
+    rows_max: u64,
+    tally: &mut Tally,
+) -> Result<Option<u64>, EngineError> {
+    let first = database_prefix(database);
+    let last = range_end(&first, &Bytes::new());
+    let mut count = 0;
+    for bounds in [[&first, &query.start], [&query.end, &last]] {
+        let [start, end] = bounds.map(|bound| prefix.key(KeySpace::Data, &[bound]));
+        let mut gives_up = false;
+        rows.scan_with(&start, &end, &mut |_, value| {
+            count += 1;
+            tally.outside_rows += 1;
+            tally.outside_bytes += value.len();
+            gives_up = count > rows_max
+                || tally.outside_rows > COUNT_ROWS_MAX
+                || tally.outside_bytes > COUNT_BYTES_MAX;
+            if gives_up { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        if gives_up {
+            return Ok(None);
+        }
+    }
+    Ok(Some(count))
 }
 
 impl ShardState {

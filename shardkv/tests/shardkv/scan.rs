@@ -227,6 +227,29 @@ fn scan_is_short_only_with_few_rows_short_bounds_and_no_key_sets() {
 }
 
 #[test]
+fn count_of_most_keys_reads_little_more_than_the_others() {
+    let mut group = Group::new(vec![1; 8]);
+    for number in 0..400 {
+        assert!(group.put(format!("key{number:03}").as_bytes(), b"", 0));
+        assert!(
+            number >= 10
+                || group.put(&[b'a', number as u8], b"", 0) && group.put(&[b'z', number as u8], b"", 0)
+        );
+    }
+    let count = |group: &Group, end: &'static str| {
+        let validation = Some(ScanValidation { output: ScanOutput::Count.into(), ..Default::default() });
+        let scan = ScanQuery { start: "key".into(), end: end.into(), validation, ..group.all_shards() };
+        let (QueryResult::Page(page), _, rows) = group.scan(scan, NOW_MS) else { panic!("not a page") };
+        (page.summary.expect("a summary").count, rows)
+    };
+    assert!(matches!(count(&group, "kez"), (400, ..100)));
+    assert_eq!(count(&group, "key030"), (30, 30));
+    // One shard is unlike the others.
+    assert!((0..200).all(|number| group.put(format!("{{a}}{number}").as_bytes(), b"", 0)));
+    assert_eq!([count(&group, "kez").0, count(&group, "key220").0, count(&group, "").0], [400, 220, 610]);
+}
+
+#[test]
 fn count_gives_up_within_a_shard_after_128_mib() {
     let mut group = Group::new(vec![1]);
     let value = vec![7; 4 * 1024 * 1024];

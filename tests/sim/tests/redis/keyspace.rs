@@ -495,6 +495,8 @@ fn loop_of_dbsize_makes_no_writer_wait() {
     const DELAY: Duration = Duration::from_millis(50);
     scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
         Box::pin(scripted::place_leader(&world, &client, 1, 2)).await;
+        // The writer's node finds the leader before the link is slow.
+        assert_eq!(Connection::open(&world, 2).await.run("SET first v").await, "+OK");
         // A writer creates a key during each of the reader's requests.
         world.net.degrade(1, 2, DELAY, 0);
         assert!(slowest_beside(&world, "DBSIZE", |step| format!("SET a{step} v")).await < DELAY);
