@@ -95,6 +95,10 @@ mod tests {
         data.put("a", "1").unwrap();
         assert_eq!([get(b"a"), get(b"b")], [Some(Some("1".into())), Some(None)]);
         data.flush().unwrap();
+        // The write cache keeps the rows that it has flushed last.
+        drop(data);
+        let data = RocksDataEngine::open_for_test(dir.path(), &shared);
+        let get = |key: &[u8]| data.memory_reader().get(key).ok();
         assert_eq!(get(b"a"), None, "the row is only on the disk");
         assert_eq!(data.latest_reader().get(b"a").unwrap(), Some("1".into()));
         assert_eq!(get(b"a"), Some(Some("1".into())));
