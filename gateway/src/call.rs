@@ -81,8 +81,18 @@ impl Call {
     /// # Errors
     /// Fails with [`Reason::Overloaded`] if the wait takes too long.
     pub(crate) async fn scan_permit(&self, wait_for: WaitFor, deadline: Instant) -> Result<Permit, Error> {
+        self.scan_permit_of(Work::GatewayScan, wait_for, deadline).await
+    }
+
+    /// Like [`Self::scan_permit`], for a scan of the class `work`.
+    pub(crate) async fn scan_permit_of(
+        &self,
+        work: Work,
+        wait_for: WaitFor,
+        deadline: Instant,
+    ) -> Result<Permit, Error> {
         loop {
-            let permit = self.permit(Work::GatewayScan, deadline).await?;
+            let permit = self.permit(work, deadline).await?;
             if wait_for == WaitFor::Permit || self.quota.has_memory(0) {
                 return Ok(permit);
             }

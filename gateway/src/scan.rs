@@ -16,7 +16,7 @@ use flotilla_proto::kv_v1::Get;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::v1;
 use flotilla_server::auth::Permission;
-use flotilla_server::quota::MemoryPermit;
+use flotilla_server::quota::{MemoryPermit, Work};
 use flotilla_types::ShardId;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::split_database;
@@ -31,6 +31,8 @@ use crate::gateway::{Gateway, Size};
 pub(crate) const SCANNED_VALUE_BYTES_MAX: usize = 4 * 1024;
 /// The maximum number of keys in one response.
 const PAGE_ROWS_MAX: usize = 1000;
+/// The highest limit of a scan that counts as short.
+const SHORT_ROWS_MAX: usize = 100;
 /// The number of omitted values that one scan reads at a time.
 const CONCURRENT_GETS_MAX: usize = 8;
 /// The most that one scan or watch counts against its connection's memory. With thousands of shards it may
@@ -192,7 +194,8 @@ impl Scan {
         let _in_flight = self.gateway.begin_on_keys(deadline).await?;
         // Only a new scan needs memory to start.
         let wait_for = if self.rows.is_none() { WaitFor::PermitAndMemory } else { WaitFor::Permit };
-        let _permit = call.scan_permit(wait_for, deadline).await?;
+        let work = if self.remaining <= SHORT_ROWS_MAX { Work::GatewayShortScan } else { Work::GatewayScan };
+        let _permit = call.scan_permit_of(work, wait_for, deadline).await?;
         let mut entries = Vec::new();
         while entries.is_empty() && self.fill().await? {
             entries = self.take_entries().await?;

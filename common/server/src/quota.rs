@@ -125,13 +125,15 @@ pub enum Work {
     GatewayLarge,
     /// The pages of the gateway's scans.
     GatewayScan,
+    /// The gateway's scans of a few keys. Several at a time share their messages and ReadIndex rounds.
+    GatewayShortScan,
     /// The polls of watchers, which mostly wait.
     Poll,
 }
 
 impl Work {
     /// All classes, in the order of their declaration.
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Read,
         Self::Report,
         Self::Checksum,
@@ -141,6 +143,7 @@ impl Work {
         Self::GatewayWrite,
         Self::GatewayLarge,
         Self::GatewayScan,
+        Self::GatewayShortScan,
         Self::Poll,
     ];
 
@@ -149,6 +152,7 @@ impl Work {
         match self {
             Self::Read | Self::Report | Self::Checksum | Self::Flush | Self::FanOut | Self::GatewayScan => 2,
             Self::GatewayLarge => 4,
+            Self::GatewayShortScan => 8,
             Self::GatewayRead => 128,
             Self::GatewayWrite => 256,
             Self::Poll => 4096,
@@ -162,6 +166,7 @@ impl Work {
             Self::Read => Some(reads_max.min(4)),
             Self::Report | Self::Checksum => Some(4),
             Self::FanOut | Self::GatewayScan => Some(16),
+            Self::GatewayShortScan => Some(32),
             // These may wait long for one group, and must not delay the requests for other groups.
             Self::GatewayRead | Self::GatewayWrite | Self::GatewayLarge | Self::Poll => None,
         }
