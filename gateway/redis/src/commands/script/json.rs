@@ -2,32 +2,33 @@
 //!
 //! The texts and the errors are those of Lua CJSON 2.1. No JSON library gives them: its strings are bytes in
 //! any encoding, it reads every number that C does, and it writes 14 digits. An [`Error::RuntimeError`] is
-//! one that the script may catch.
+//! one that the script may catch. Nothing is recursive, because 1,000 levels can exceed a thread's stack.
 
 use std::borrow::Cow;
 
-use mlua::{Error, Lua, LuaString, Table, Value};
+use mlua::{Error, Function, Lua, LuaString, Table, Value};
 
 use super::control::Control;
 use super::number;
 
-/// Bounds the stack of the thread, whatever the settings allow.
-const DEPTH_MAX: usize = 2000;
+/// The most nested tables, whatever the settings allow. Redis has the same bound on its stack.
+const DEPTH_MAX: usize = 8000;
 /// A long string is encoded in parts of this size, between which the limits are checked.
 const PART_BYTES: usize = 4096;
 
 /// Encodes `value` with the `settings` of `cjson.luau`.
-pub(super) fn encode(lua: &Lua, control: &Control, settings: &Table, value: &Value) -> mlua::Result<Value> {
+pub(super) fn encode(lua: &Lua, control: &Control, settings: &Table, value: Value) -> mlua::Result<Value> {
     let mut encoder = Encoder {
         control,
         settings,
+        next: lua.globals().raw_get("next")?,
         depth_max: settings.raw_get("encode_max_depth")?,
         digits: settings.raw_get("encode_number_precision")?,
         output: Vec::new(),
         // The text is in memory twice when the VM has copied it.
         bytes_max: control.limits().script_bytes / 2,
     };
-    encoder.value(value, 1)?;
+    encoder.document(value)?;
     lua.create_string(encoder.output).map(Value::String)
 }
 
@@ -51,8 +52,7 @@ pub(super) fn decode(
         start: 0,
         at: 0,
     };
-    let first = decoder.token();
-    let value = decoder.value(first, 1)?;
+    let value = decoder.document()?;
     match decoder.token() {
         Token::End => Ok(value),
         other => Err(decoder.unexpected(&other, "the end")),
@@ -75,9 +75,17 @@ fn cannot_serialise(value: &Value, reason: &str) -> Error {
     ))
 }
 
+/// How far the encoder has come in a table.
+enum Progress {
+    Array { written: i64, length: i64 },
+    Object { last_key: Value },
+}
+
 struct Encoder<'a> {
     control: &'a Control,
     settings: &'a Table,
+    /// Lua's `next`. Unlike an iterator of mlua's, it does not borrow the table.
+    next: Function,
     depth_max: usize,
     digits: u8,
     output: Vec<u8>,
@@ -92,27 +100,45 @@ impl Encoder<'_> {
         self.control.check()
     }
 
-    fn value(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
-        let Value::Table(table) = value else { return self.scalar(value) };
-        let length = self.open(table, depth)?;
-        if length == 0 {
-            table.for_each(|key: Value, element: Value| {
-                self.key(&key)?;
-                self.value(&element, depth + 1)
-            })?;
+    fn document(&mut self, mut value: Value) -> mlua::Result<()> {
+        let mut open = Vec::new();
+        loop {
+            match value {
+                Value::Table(table) => open.push((self.open(&table, open.len() + 1)?, table)),
+                scalar => self.scalar(&scalar)?,
+            }
+            value = loop {
+                let Some((progress, table)) = open.last_mut() else { return Ok(()) };
+                match self.next_element(table, progress)? {
+                    Some(element) => break element,
+                    None => drop(open.pop()),
+                }
+            };
         }
-        for index in 1..=length {
-            self.separate();
-            self.value(&table.raw_get(index)?, depth + 1)?;
-        }
-        self.output.push(if length == 0 { b'}' } else { b']' });
-        Ok(())
     }
 
-    /// Begins an array and returns its length, or an object and returns 0. Like the other methods that are
-    /// not inlined, it keeps its variables out of the recursive frames.
-    #[inline(never)]
-    fn open(&mut self, table: &Table, depth: usize) -> mlua::Result<i64> {
+    /// Returns the next element of `table` and writes what precedes it, or else writes the table's end.
+    fn next_element(&mut self, table: &Table, progress: &mut Progress) -> mlua::Result<Option<Value>> {
+        match progress {
+            Progress::Array { written, length } if written == length => self.output.push(b']'),
+            Progress::Array { written, .. } => {
+                *written += 1;
+                self.separate();
+                return table.raw_get(*written).map(Some);
+            }
+            Progress::Object { last_key } => match self.next.call((table, &*last_key))? {
+                (Value::Nil, _) => self.output.push(b'}'),
+                (key, element) => {
+                    self.key(&key)?;
+                    *last_key = key;
+                    return Ok(Some(element));
+                }
+            },
+        }
+        Ok(None)
+    }
+
+    fn open(&mut self, table: &Table, depth: usize) -> mlua::Result<Progress> {
         self.check_limits()?;
         if depth > self.depth_max {
             return Err(Error::runtime(format!("Cannot serialise, excessive nesting ({depth})")));
@@ -121,10 +147,15 @@ impl Encoder<'_> {
             return Err(stack_overflow());
         }
         let length = self.array_length(table)?;
-        self.output.push(if length == 0 { b'{' } else { b'[' });
-        Ok(length)
+        if length == 0 {
+            self.output.push(b'{');
+            return Ok(Progress::Object { last_key: Value::Nil });
+        }
+        self.output.push(b'[');
+        Ok(Progress::Array { written: 0, length })
     }
 
+    /// Returns the length of a table that is encoded as an array, or 0 for an object.
     fn array_length(&self, table: &Table) -> mlua::Result<i64> {
         /// A larger key, such as a time in milliseconds, makes an object in Redis on x86.
         const INDEX_MAX: i64 = i32::MAX as i64;
@@ -156,7 +187,6 @@ impl Encoder<'_> {
         }
     }
 
-    #[inline(never)]
     fn key(&mut self, key: &Value) -> mlua::Result<()> {
         self.separate();
         match key {
@@ -172,7 +202,6 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    #[inline(never)]
     fn scalar(&mut self, value: &Value) -> mlua::Result<()> {
         self.check_limits()?;
         let word = match *value {
@@ -259,6 +288,14 @@ enum Token<'a> {
     Invalid(&'static str),
 }
 
+/// A table whose end the decoder has not reached.
+struct OpenTable {
+    table: Table,
+    is_object: bool,
+    /// The number of its elements so far.
+    count: usize,
+}
+
 struct Decoder<'a> {
     lua: &'a Lua,
     control: &'a Control,
@@ -272,34 +309,46 @@ struct Decoder<'a> {
 }
 
 impl<'a> Decoder<'a> {
-    /// Decodes the value that begins with `token`.
-    fn value(&mut self, token: Token<'a>, depth: usize) -> mlua::Result<Value> {
-        self.control.check()?;
-        let is_object = match token {
-            Token::ObjectBegin => true,
-            Token::ArrayBegin => false,
-            Token::String(text) => return self.lua.create_string(text).map(Value::String),
-            Token::Number(number) => return Ok(Value::Number(number)),
-            Token::Boolean(boolean) => return Ok(Value::Boolean(boolean)),
-            Token::Null => return Ok(Value::NULL),
-            other => return Err(self.unexpected(&other, "value")),
-        };
-        let table = self.open(depth)?;
-        let mut count = 0;
-        while let Some(token) = self.next_element(is_object, count)? {
-            count += 1;
-            if is_object {
-                let key = self.key(token)?;
-                let token = self.token();
-                table.raw_set(key, self.value(token, depth + 1)?)?;
-            } else {
-                table.raw_seti(count, self.value(token, depth + 1)?)?;
+    fn document(&mut self) -> mlua::Result<Value> {
+        let first = self.token();
+        let (document, root) = self.begin_value(first, 1)?;
+        let mut open = Vec::from_iter(root);
+        while let (depth, Some(parent)) = (open.len(), open.last_mut()) {
+            let Some(mut token) = self.next_element(parent.is_object, parent.count)? else {
+                open.pop();
+                continue;
+            };
+            parent.count += 1;
+            let mut key = Value::Number(parent.count as f64);
+            if parent.is_object {
+                key = Value::String(self.key(token)?);
+                token = self.token();
             }
+            let (value, child) = self.begin_value(token, depth + 1)?;
+            parent.table.raw_set(key, value)?;
+            open.extend(child);
         }
-        Ok(Value::Table(table))
+        Ok(document)
     }
 
-    #[inline(never)]
+    /// Returns the value that begins with `token`. A table is still empty, and is also returned as open.
+    fn begin_value(&mut self, token: Token<'a>, depth: usize) -> mlua::Result<(Value, Option<OpenTable>)> {
+        self.control.check()?;
+        let scalar = match token {
+            Token::ObjectBegin | Token::ArrayBegin => {
+                let table = self.open(depth)?;
+                let is_object = matches!(token, Token::ObjectBegin);
+                return Ok((Value::Table(table.clone()), Some(OpenTable { table, is_object, count: 0 })));
+            }
+            Token::String(text) => Value::String(self.lua.create_string(text)?),
+            Token::Number(number) => Value::Number(number),
+            Token::Boolean(boolean) => Value::Boolean(boolean),
+            Token::Null => Value::NULL,
+            other => return Err(self.unexpected(&other, "value")),
+        };
+        Ok((scalar, None))
+    }
+
     fn open(&self, depth: usize) -> mlua::Result<Table> {
         if depth > self.depth_max {
             let message = format!("Found too many nested data structures ({depth}) at character {}", self.at);
@@ -309,7 +358,6 @@ impl<'a> Decoder<'a> {
     }
 
     /// Returns the first token of the element after `count` others, or `None` at the end of their table.
-    #[inline(never)]
     fn next_element(&mut self, is_object: bool, count: usize) -> mlua::Result<Option<Token<'a>>> {
         match (self.token(), is_object) {
             (Token::ObjectEnd, true) | (Token::ArrayEnd, false) => Ok(None),
@@ -321,7 +369,6 @@ impl<'a> Decoder<'a> {
     }
 
     /// Decodes the key `token`, and skips its colon.
-    #[inline(never)]
     fn key(&mut self, token: Token<'a>) -> mlua::Result<LuaString> {
         let Token::String(key) = token else { return Err(self.unexpected(&token, "object key string")) };
         match self.token() {
@@ -353,7 +400,6 @@ impl<'a> Decoder<'a> {
         &self.text[self.at..]
     }
 
-    #[inline(never)]
     fn token(&mut self) -> Token<'a> {
         self.at += self.rest().iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\n' | b'\r')).count();
         self.start = self.at;

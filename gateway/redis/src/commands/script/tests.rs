@@ -212,8 +212,12 @@ fn script_that_keeps_writing_new_keys_outlasts_the_time_limit() {
     // The keys earn 4 seconds.
     let script = "for i = 1, 10000 do redis.call('set', i, 1) end \
                   local stop = os.clock() + 0.2 while os.clock() < stop do end return 'done'";
-    let repeating = script.replace("'set', i", "'set', 1");
-    check(Duration::from_millis(150), &[(script, "done"), (&repeating, "the time limit of 150ms")]);
+    check(Duration::from_millis(150), &[(script, "done")]);
+    // As many writes of one key would earn 2 seconds if they counted.
+    let repeating = "for i = 1, 10000 do redis.call('set', 1, 1) end while true do end";
+    let before = control::thread_cpu_time();
+    check(Duration::from_millis(150), &[(repeating, "the time limit of 150ms")]);
+    assert!(control::thread_cpu_time() - before < Duration::from_secs(2));
 }
 
 #[test]
@@ -270,12 +274,12 @@ fn recursion_does_not_overflow_the_native_stack() {
             (&nested("table.sort({1, 2}, f)"), "stack overflow"),
             (&nested("tostring(setmetatable({}, {__tostring = f}))"), "stack overflow"),
             ("cjson.decode_max_depth(1e9) return cjson.decode(('['):rep(1e5))", "stack overflow"),
-            // The deepest JSON, on top of the deepest calls.
+            ("cjson.encode_max_depth(1e9) local t = {} t.t = t return cjson.encode(t)", "stack overflow"),
             (
-                "cjson.decode_max_depth(1e9) cjson.encode_max_depth(1e9) local t = {} t.t = t \
-                 local function f() pcall(cjson.decode, ('{\"a\":'):rep(3000)) pcall(cjson.encode, t) \
-                 string.gsub('a', 'a', f) end f()",
-                "stack overflow",
+                "cjson.decode_max_depth(1e9) cjson.encode_max_depth(1e9) \
+                 local text = ('{\"a\":['):rep(3999) .. 1 .. (']}'):rep(3999) \
+                 return tostring(cjson.encode(cjson.decode(text)) == text)",
+                "true",
             ),
             ("return cmsgpack.unpack(('\\145'):rep(1e5))", "stack overflow"),
             (&format!("return {}", "(".repeat(100_000)), "Error compiling script"),

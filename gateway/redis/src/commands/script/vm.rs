@@ -214,7 +214,7 @@ fn native_functions(lua: &Lua, control: &Arc<Control>) -> mlua::Result<Table> {
         })?;
     let [encoder, decoder, searcher] = [control; 3].map(Arc::clone);
     let encode_json = lua.create_function(move |lua, (settings, value): (Table, LuaValue)| {
-        with_problem(json::encode(lua, &encoder, &settings, &value))
+        with_problem(json::encode(lua, &encoder, &settings, value))
     })?;
     let decode_json = lua.create_function(move |lua, (settings, text): (Table, LuaString)| {
         with_problem(json::decode(lua, &decoder, &settings, &text))
