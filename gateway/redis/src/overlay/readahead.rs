@@ -15,7 +15,7 @@ const RUNS_WITHOUT_READAHEAD: usize = 3;
 const GUESSES_PER_HIT: usize = 4;
 
 /// The state of the readahead during one attempt.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Readahead {
     runs: usize,
     /// The number of existing keys that have been loaded since the latest run.
