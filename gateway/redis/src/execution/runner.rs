@@ -54,14 +54,10 @@ impl Runner {
             && overlay.page_bytes() <= INLINE_PAGE_BYTES_MAX
             && scripts.map(|script| script.expected_steps()).sum::<u64>() < INLINE_STEPS_MAX;
         if is_short {
-            let meter = overlay.meter.clone();
-            overlay.meter.begin_inline();
-            overlay.begin_run(self.gateway.env().clock.now_ms());
-            let outcomes = batch::run(&mut overlay, &mut served, batches, deadline);
-            if !overlay.meter.end_inline() {
+            let run = |overlay: &mut Overlay| batch::run(overlay, &mut served, batches, deadline);
+            if let Some(outcomes) = overlay.run_inline(self.gateway.env().clock.now_ms(), run) {
                 return Ok((overlay, served, outcomes));
             }
-            overlay.meter = meter;
             served.reset();
         }
         let batches = batches.to_vec();

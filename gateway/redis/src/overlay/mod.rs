@@ -702,6 +702,20 @@ impl Overlay {
         self.discard_writes();
     }
 
+    /// Begins an inline run, and calls `run`. Returns `None` if that exceeds its budget. The next run then
+    /// has the same allowance of memory and of guesses.
+    pub fn run_inline<T>(&mut self, now_ms: u64, run: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        let before = (self.meter.clone(), self.readahead.clone());
+        self.meter.begin_inline();
+        self.begin_run(now_ms);
+        let result = run(self);
+        if self.meter.end_inline() {
+            (self.meter, self.readahead) = before;
+            return None;
+        }
+        Some(result)
+    }
+
     /// Begins a batch, whose commands have the permissions of `caller`.
     pub fn begin_batch(&mut self, caller: &Caller) {
         self.caller = Some(caller.clone());
