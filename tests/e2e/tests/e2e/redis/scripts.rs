@@ -176,10 +176,10 @@ async fn forwarded_script_has_its_callers_permissions() {
     let grants = [Permission::Read, Permission::Write].map(|permission| Grant::new(permission, "a/"));
     let grants = grants.into_iter().chain([Grant::new(Permission::Script, "")]).collect();
     let token = secure::add_user(&cluster.client().await, "ada", grants).await;
-    // A blocked client makes all writers of its key use the leader, which is not on both nodes.
+    // A blocked client makes all that push to its key use the leader, which is not on both nodes.
     let mut blocked = Connection::open(&cluster, 1).await;
     blocked.write(&encode(&["BZPOPMIN", "a/q", "0"])).await;
-    let script = "redis.call('set', KEYS[1], 'x') return redis.call('get', 'b/secret')";
+    let script = "redis.call('rpush', KEYS[1], 'x') return redis.call('get', 'b/secret')";
     let mut clients = Vec::new();
     for node in [1, 2] {
         clients.push(Connection::log_in(&cluster, node, &token).await);
