@@ -27,6 +27,8 @@ use crate::load::counters::Access;
 
 /// The longest time for which one scan makes writes wait.
 const HOLD_MS_MAX: u32 = 1000;
+/// The most shards of a scan that all count it in their load. Among more, the empty ones do not.
+const RECORDED_SHARDS_MAX: usize = 256;
 /// The longest wait for a slow clock. If a clock is further off, no wait would help.
 const SKEW_MS_MAX: u64 = 10_000;
 
@@ -120,8 +122,13 @@ impl CommandHandler {
     fn record_scan(&self, scan: &ScanQuery, page: &ScanPage) {
         let counters = &self.context.loads.counters;
         let shards = self.context.topology.shard_count().max(1);
-        let first = scan.shards.first().filter(|_| page.read_shards.is_empty());
-        counters.record_page(page.read_shards.iter().chain(first).copied());
+        if scan.shards.len() <= RECORDED_SHARDS_MAX && scan.by_shard_from.is_none() {
+            let requested = scan.shards.iter().copied();
+            counters.record_page(requested.filter(|shard| page.omitted_shards.binary_search(shard).is_err()));
+        } else {
+            let first = scan.shards.first().filter(|_| page.read_shards.is_empty());
+            counters.record_page(page.read_shards.iter().chain(first).copied());
+        }
         for row in &page.rows {
             counters.record_op(shard_of_key(&row.key, shards), &row.key, Access::Row, row.value.len());
         }
