@@ -176,6 +176,13 @@ impl Client {
     ) -> Result<Watch, ClientError> {
         Watch::open(self, range, options, Mode::ListAndWatch).await
     }
+
+    /// Like [`Client::list_and_watch`] without a cursor, for a caller that has just obtained the current
+    /// position and passes it in [`WatchOptions::from`].
+    #[doc(hidden)]
+    pub async fn list_from(&self, range: ScanRange, options: WatchOptions) -> Result<Watch, ClientError> {
+        Watch::open(self, range, options, Mode::ListFrom).await
+    }
 }
 
 /// A watch in progress, returned by [`Client::watch`] and [`Client::list_and_watch`]. Dropping it ends it.
@@ -222,6 +229,8 @@ enum Mode {
     Watch,
     /// The current keys first, and again for a shard whose changes were lost.
     ListAndWatch,
+    /// The same, but a cursor does not replace the first list.
+    ListFrom,
 }
 
 enum Step {
@@ -255,7 +264,7 @@ impl Watch {
         mode: Mode,
     ) -> BoxFuture<'_, Result<Self, ClientError>> {
         Box::pin(async move {
-            let relists = mode == Mode::ListAndWatch;
+            let relists = mode != Mode::Watch;
             let registry = client.registry();
             let shards = range.shards(registry.shards);
             validate(&range, &options, &shards)?;
@@ -281,7 +290,7 @@ impl Watch {
                 Some(from) => from.positions(),
                 None => Poller::current_positions(client, &options, shards.clone()).await?,
             };
-            let is_listing = relists && resumed.is_none();
+            let is_listing = mode == Mode::ListFrom || (relists && resumed.is_none());
             let mut feeds = Feeds::new();
             for shard in &shards {
                 let position = *positions.get(shard).ok_or_else(|| {
@@ -312,7 +321,7 @@ impl Watch {
                 is_syncing: false,
                 error: None,
             };
-            if fail_when_unavailable && resumed.is_some() {
+            if fail_when_unavailable && resumed.is_some() && !is_listing {
                 watch.check_positions().await?;
             }
             Ok(watch)

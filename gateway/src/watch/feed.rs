@@ -7,6 +7,7 @@
 //! The feed handles no failure itself. It ends all subscriptions, and each watcher then finds out with polls
 //! of its own whether the failure concerns it. The next subscription starts a new feed.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use flotilla_types::shares::UNMETERED;
 use futures::future::{BoxFuture, OptionFuture};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, Sleep, interval, sleep};
 
 use super::PROGRESS_INTERVAL;
 use super::response::Cursor;
@@ -27,6 +28,9 @@ use super::topics::{Topics, cursor_of};
 
 /// How often a feed sends progress, and stops reading what no one watches any more.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a round of several subscribers. More are likely to come, and a round costs far more than a
+/// subscriber.
+const ROUND_PAUSE: Duration = Duration::from_millis(2);
 
 type Join = (Selection, Subscriber);
 
@@ -79,11 +83,13 @@ struct Round {
 impl Feed {
     async fn run(mut self, mut joins: mpsc::Receiver<Join>) {
         let mut round = Round::default();
+        let mut pause: Option<Pin<Box<Sleep>>> = None;
         let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.admit(&mut round);
             let is_between_rounds = round.joins.is_empty();
+            let may_begin_round = is_between_rounds && pause.is_none();
             tokio::select! {
                 biased;
                 _ = ticks.tick() => {
@@ -98,12 +104,14 @@ impl Feed {
                 }
                 Some(result) = OptionFuture::from(round.request.as_mut()) => {
                     round.request = None;
+                    pause = (round.joins.len() > 1).then(|| Box::pin(sleep(ROUND_PAUSE)));
                     match result {
                         Ok(positions) => round.positions = Some(positions),
                         Err(_) => round.joins.clear(),
                     }
                 }
-                count = joins.recv_many(&mut round.joins, NODE_WATCHES_MAX), if is_between_rounds => {
+                Some(()) = OptionFuture::from(pause.as_mut()) => pause = None,
+                count = joins.recv_many(&mut round.joins, NODE_WATCHES_MAX), if may_begin_round => {
                     if count == 0 {
                         return;
                     }

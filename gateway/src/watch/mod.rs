@@ -59,8 +59,10 @@ pub(crate) const RESPONSE_EVENTS_MAX: usize = 1000;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a watch waits for its reader before it stops polling.
 const PAUSE_DELAY: Duration = Duration::from_secs(1);
-/// How long a new watch waits for the feed, which may be waiting for a shard that this watch does not need.
-const SUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a new watch of all shards waits for the feed before it asks the groups itself.
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a watch of one shard, since the feed may be waiting for another.
+const ONE_SHARD_SUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The least time between two subscriptions of one watcher.
 const SUBSCRIBE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -90,6 +92,7 @@ struct Watcher {
     feeds: Feeds,
     call: Call,
     range: ScanRange,
+    selection: Selection,
     keys_only: bool,
     list: bool,
     events_max: usize,
@@ -145,8 +148,10 @@ impl Gateway {
         check_permission(call, &range)?;
         let cursor = parse_cursor(&request.cursor)?;
         let _in_flight = self.begin_on_keys(call.deadline()).await?;
+        let client = self.watch_client(call.caller.account());
         let mut watcher = Box::new(Watcher {
-            client: self.watch_client(call.caller.account()),
+            selection: Selection::new(&client, &range),
+            client,
             spawner: self.env().spawner.clone(),
             feeds: self.feeds().clone(),
             call: call.clone(),
@@ -220,16 +225,21 @@ impl Reading {
 }
 
 impl Watcher {
-    /// Establishes the watch: at the start of a subscription if it begins now, and otherwise with a source.
+    /// Establishes the watch. One without a cursor begins at the start of its subscription.
     async fn open(&mut self) -> Result<(), Error> {
-        if self.cursor.is_none() && !self.list {
+        if self.cursor.is_none() {
             self.subscribe();
             if let Some(subscription) = &self.subscription {
-                let _ = timeout(SUBSCRIBE_TIMEOUT, subscription.started()).await;
+                let limit = self.selection.shard.map_or(SUBSCRIBE_TIMEOUT, |_| ONE_SHARD_SUBSCRIBE_TIMEOUT);
+                let _ = timeout(limit, subscription.started()).await;
                 self.cursor = subscription.start();
             }
             if self.cursor.is_some() {
-                return Ok(());
+                if !self.list {
+                    return Ok(());
+                }
+                let source = self.client.list_from(self.range.clone(), self.options());
+                self.source = Some(Box::new(Box::pin(source).await?));
             }
         }
         self.open_source().await?;
@@ -242,7 +252,7 @@ impl Watcher {
         self.subscription.take_if(|subscription| subscription.is_ended());
         let now = Instant::now();
         if self.subscription.is_none() && !self.is_listing() && now >= self.subscribe_at {
-            let selection = Selection::new(&self.client, &self.range);
+            let selection = self.selection.clone();
             self.subscription =
                 Some(self.feeds.subscribe(&self.client, &self.spawner, selection, self.keys_only));
             self.subscribe_at = now + SUBSCRIBE_INTERVAL;
@@ -365,17 +375,21 @@ impl Watcher {
         if self.source.is_some() {
             return Ok(());
         }
-        let options = WatchOptions {
-            from: self.cursor.as_ref().map(|cursor| cursor.value.clone()),
-            keys_only: self.keys_only,
-            fail_when_unavailable: true,
-            ..WatchOptions::default()
-        };
+        let options = self.options();
         self.source = Some(Box::new(match self.list {
             true => Box::pin(self.client.list_and_watch(self.range.clone(), options)).await?,
             false => Box::pin(self.client.watch(self.range.clone(), options)).await?,
         }));
         Ok(())
+    }
+
+    fn options(&self) -> WatchOptions {
+        WatchOptions {
+            from: self.cursor.as_ref().map(|cursor| cursor.value.clone()),
+            keys_only: self.keys_only,
+            fail_when_unavailable: true,
+            ..WatchOptions::default()
+        }
     }
 
     fn is_listing(&self) -> bool {

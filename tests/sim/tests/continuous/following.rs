@@ -93,7 +93,7 @@ async fn calls_locks_scans_and_watches_go_on_in_the_successor() {
     let mut plain = client.watch(range(), WatchOptions::default()).await.unwrap();
     let mut gateway = KvClient::new(net::connect(&source.world.client_env(1), &net::address(1)));
     let request = WatchRequest { prefix: "key".into(), ..WatchRequest::default() };
-    let mut shared = Box::pin(gateway.watch(request)).await.unwrap().into_inner();
+    let mut shared = Box::pin(gateway.watch(request.clone())).await.unwrap().into_inner();
     client.delete(key(39)).await.unwrap();
     plain.next().await.unwrap();
 
@@ -134,7 +134,11 @@ async fn calls_locks_scans_and_watches_go_on_in_the_successor() {
         }
         assert!(done_at.elapsed() < 10 * SECOND, "the gateway's watch outlives the cutover");
     };
-    assert!(keys == [key(39)] && status.metadata().contains_key("flotilla-successor"), "{keys:?}: {status}");
+    // The fence ends the watch before there is a successor, which the next attempt names.
+    assert_eq!((keys, status.code()), (vec![key(39)], tonic::Code::FailedPrecondition), "{status}");
+    sleep(SECOND).await;
+    let refusal = Box::pin(gateway.watch(request)).await.unwrap_err();
+    assert!(refusal.metadata().contains_key("flotilla-successor"), "{refusal}");
 
     source.world.kill_all();
     while let Some(page) = scan.next_page().await.unwrap() {
