@@ -65,7 +65,7 @@ pub(crate) use self::lookups::Lookups;
 use self::page_cache::PageCache;
 use self::pages::PageSet;
 use self::readahead::Readahead;
-use self::unconfirmed::Source;
+use self::unconfirmed::{Source, is_queue};
 use self::working_memory::{INLINE_STEPS_MAX, Meter};
 use crate::resp::error;
 use crate::resp::value::Value;
@@ -230,6 +230,8 @@ pub(crate) struct Overlay {
     uses_node_clock: bool,
     /// Whether this run has called [`Overlay::observe_ttl`].
     has_observed_ttl: bool,
+    /// Whether it has written a key on which clients can block, even if it has deleted that again.
+    has_written_queue: bool,
     consumption: Consumption,
 }
 
@@ -577,6 +579,8 @@ impl Overlay {
             (Some(Write::Put(..) | Write::PutAndDelete), Write::Delete) => Write::PutAndDelete,
             (_, write) => write,
         };
+        self.has_written_queue |=
+            matches!(&write, Write::Put(Content::Collection(root), _) if is_queue(root.kind));
         self.forget_write(key);
         let (pages, bytes) = write.size();
         self.written_pages += pages;
@@ -688,6 +692,7 @@ impl Overlay {
         self.has_read_due_key = false;
         self.has_observed_time = false;
         self.has_observed_ttl = false;
+        self.has_written_queue = false;
         // Wrong guesses can lead each run to other keys.
         if self.loaded.len() > self.limits.txn.keys {
             self.loaded.retain(|key, _| self.observed.contains_key(key));

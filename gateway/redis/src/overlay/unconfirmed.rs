@@ -7,7 +7,7 @@
 //! A run that has no commit, or that needs what only a leader knows, loads those keys again. It is repeated
 //! only if they have changed.
 
-use super::{Content, Loaded, Need, Overlay, Type, Write};
+use super::{Loaded, Need, Overlay, Type};
 
 /// Where a key was loaded.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,13 +57,14 @@ impl Overlay {
         true
     }
 
-    /// Returns whether the run writes a key on which clients may be blocked. It belongs on their node then.
+    /// Returns whether the run uses a key on which clients may be blocked. It belongs on their node then.
     fn may_wake_clients(&self) -> bool {
-        self.writes.values().any(|write| match write {
-            Write::Put(Content::Collection(root), _) => {
-                matches!(root.kind, Type::List | Type::SortedSet | Type::Stream)
-            }
-            _ => false,
-        })
+        let mut kinds = self.loaded.values().filter_map(|loaded| Some(loaded.metadata?.kind));
+        self.has_written_queue || kinds.any(is_queue)
     }
+}
+
+/// Returns whether clients can block on a key of `kind`.
+pub(super) fn is_queue(kind: Type) -> bool {
+    matches!(kind, Type::List | Type::SortedSet | Type::Stream)
 }

@@ -52,6 +52,7 @@ async fn write_needs_no_load_unless_a_follower_lacks_what_it_depends_on() {
         ("return redis.call('incr', 'n')", 0),
         ("return redis.call('hset', 'h', 'f', 'v')", 0),
         ("return redis.call('rpush', 'l', 'x')", 1),
+        ("redis.call('rpush', 'l', 'x') return #redis.call('lpop', 'l')", 1),
         ("redis.call('incr', 'n') return -redis.call('pttl', 'n')", 1),
         ("redis.call('incr', 'n') return redis.call('expire', 'n', 9, 'lt')", 1),
     ] {
