@@ -191,7 +191,10 @@ fn redis_pipelines_scripts_and_collections_count_and_name_their_busiest_key() {
         assert_eq!(ops(fifty(&|key| format!("SET {key} 1"))).await, [0, 50, 0]);
         let script =
             "for i = 1, 20 do redis.call('SET', KEYS[1] .. i, redis.call('EXISTS', KEYS[2] .. i)) end";
-        let counted = ops(vec![format!("EVAL \"{script}\" 2 {} {}", key(0, ""), key(2, ""))]).await;
+        let eval = |script: &str| vec![format!("EVAL \"{script}\" 2 {} {}", key(0, ""), key(2, ""))];
+        // The follower reads its own replicas, unless the script needs a TTL.
+        assert_eq!(ops(eval(script)).await, [20, 0, 0]);
+        let counted = ops(eval(&script.replace("EXISTS", "PTTL"))).await;
         // The gateway also loads the declared keys, and may load a key before it writes it.
         assert!(matches!(counted, [20..=41, 0, 20..=21]), "{counted:?}");
 

@@ -46,11 +46,7 @@ impl Request {
         let contender = Some(routed.contender());
         match read(handler, &routed.group, contender, query, Consistency::Linearizable).await {
             Ok(QueryResult::Gets(Some(reply))) => {
-                for (Get { key, .. }, result) in gets.iter().zip(&reply.results) {
-                    let bytes = result.value.as_ref().map_or(0, |value| value.len());
-                    let shard = shard_of_key(key, *shards);
-                    handler.context.loads.counters.record_op(shard, key, Access::Read, bytes);
-                }
+                handler.record_gets(&gets, &reply, *shards);
                 Some(reply)
             }
             Ok(_) => None,
@@ -65,10 +61,11 @@ impl CommandHandler {
     /// act on a result only after a leader has confirmed it.
     pub async fn read_unconfirmed(&self, gets: Vec<Get>) -> Option<UnconfirmedRead> {
         let view = self.context.topology.current();
+        let shards = view.registry.shards.max(1);
         let mut results = vec![Reply::default(); gets.len()];
         let mut by_group = BTreeMap::<GroupId, (Vec<usize>, Vec<Get>)>::new();
         for (index, get) in gets.into_iter().enumerate() {
-            let gid = view.config.owner(shard_of_key(&get.key, view.registry.shards.max(1)));
+            let gid = view.config.owner(shard_of_key(&get.key, shards));
             let (indexes, gets) = by_group.entry(gid).or_default();
             indexes.push(index);
             gets.push(get);
@@ -84,7 +81,8 @@ impl CommandHandler {
             let query = Query::Gets { gets: gets[..].into(), now_ms, bytes_max: UNCONFIRMED_BYTES_MAX };
             let (QueryResult::Gets(Some(mut reply)), _) = group.read_from_memory(query)? else { return None };
             is_from_leaders &= leader_time_ms.is_some();
-            if is_from_leaders {
+            if leader_time_ms.is_some() {
+                self.record_gets(&gets, &reply, shards);
                 let then_ops = gets.into_iter().map(|get| Op { kind: Some(Kind::Get(get)) }).collect();
                 let op = Op { kind: Some(Kind::Txn(Txn { then_ops, ..Txn::default() })) };
                 self.context.watches.report_polls(&op, &mut reply);
@@ -92,5 +90,13 @@ impl CommandHandler {
             indexes.into_iter().zip(reply.results).for_each(|(index, result)| results[index] = result);
         }
         Some(UnconfirmedRead { results, is_from_leaders })
+    }
+
+    /// Counts `gets` towards the load of their shards, in a cluster of `shards` shards.
+    fn record_gets(&self, gets: &[Get], reply: &Reply, shards: u32) {
+        for (Get { key, .. }, result) in gets.iter().zip(&reply.results) {
+            let bytes = result.value.as_ref().map_or(0, |value| value.len());
+            self.context.loads.counters.record_op(shard_of_key(key, shards), key, Access::Read, bytes);
+        }
     }
 }
