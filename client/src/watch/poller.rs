@@ -74,6 +74,7 @@ pub(super) struct Poller {
     last_gid: u64,
     pages_since_poll: BTreeMap<u64, u32>,
     failures: BTreeMap<ShardId, Failures>,
+    unavailable_shards: Vec<ShardId>,
     /// When a restart first cancelled a poll of each group that has not responded since.
     restarted_at: BTreeMap<u64, Instant>,
 }
@@ -122,6 +123,7 @@ impl Poller {
             last_gid: 0,
             pages_since_poll: BTreeMap::new(),
             failures: BTreeMap::new(),
+            unavailable_shards: Vec::new(),
             restarted_at: BTreeMap::new(),
         }
     }
@@ -208,9 +210,9 @@ impl Poller {
         self.failures.retain(|shard, _| feeds.contains_key(shard));
     }
 
-    /// Returns the shards whose requests have been failing for at least `time`.
-    pub fn failing_shards(&self, time: Duration) -> impl Iterator<Item = ShardId> {
-        self.failures.iter().filter(move |(_, failures)| failures.time >= time).map(|(shard, _)| *shard)
+    /// Returns the shards of the request that has exhausted `failure_time_max`, if one has.
+    pub fn unavailable_shards(&self) -> &[ShardId] {
+        &self.unavailable_shards
     }
 
     /// Cancels all requests.
@@ -462,6 +464,7 @@ impl Poller {
             let failures = self.failures.entry(*shard).or_default();
             let time = failures.time + elapsed;
             if time_max.is_some_and(|max| time + delay >= max) {
+                self.unavailable_shards = shards.to_vec();
                 return Some((*shard, time));
             }
             let count = failures.count.saturating_add(1);

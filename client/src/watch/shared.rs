@@ -5,7 +5,6 @@
 //! polls from the positions that the watch has reached, so those that stay selected miss nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use flotilla_proto::kv_v1::feed::SharedPoll;
 use flotilla_types::{Bytes, ShardId};
@@ -177,10 +176,9 @@ impl SharedWatch {
         Ok(changes)
     }
 
-    /// Returns the shards that have been unavailable for so long that they may have caused an error.
+    /// Returns the shards whose unavailability has caused the error of [`Self::next`], if that is its cause.
     pub fn unavailable_shards(&self) -> BTreeSet<ShardId> {
-        let time_max = self.poller.options().failure_time_max.unwrap_or(Duration::MAX);
-        self.poller.failing_shards(time_max / 4).collect()
+        self.poller.unavailable_shards().iter().copied().collect()
     }
 
     fn shards_of(&self, selections: &[&Selection]) -> BTreeSet<ShardId> {

@@ -32,11 +32,20 @@ struct Queue {
     /// The number of events that were taken from the first delivery.
     taken: usize,
     is_ended: bool,
-    /// The position after the deliveries, if the feed has ended the subscription after its start.
+    /// Where the watcher goes on, if the feed has ended the subscription after its start.
     end: Option<Arc<Cursor>>,
     /// The error that ends the watch as well.
     error: Option<Error>,
     waker: Option<Waker>,
+}
+
+impl Queue {
+    /// Frees the deliveries, and sets the end before them. Returns whether there were any.
+    fn discard(&mut self) -> bool {
+        let Some(oldest) = std::mem::take(&mut self.deliveries).pop_front() else { return false };
+        self.end = Some(oldest.before.clone());
+        true
+    }
 }
 
 /// Returns both sides of a subscription that has not started.
@@ -67,11 +76,14 @@ impl Subscriber {
         self.update(|queue| queue.deliveries.push_back(delivery.clone()));
     }
 
-    /// Ends the subscription at `end`, before which the watcher has been sent every change.
+    /// Ends the subscription at `end`, before which the watcher has been sent every change. A watcher that
+    /// has not taken all of them must fetch the rest itself, because no one would evict it later.
     pub fn end(self, end: Arc<Cursor>, error: Option<Error>) {
         let mut queue = self.0.lock();
-        queue.end = Some(end);
-        queue.error = error;
+        if !queue.discard() {
+            queue.end = Some(end);
+            queue.error = error;
+        }
     }
 
     /// Returns whether the watcher has taken every delivery.
@@ -84,11 +96,7 @@ impl Subscriber {
     pub fn evict(&self, published_bytes_min: usize) -> bool {
         let mut queue = self.0.lock();
         match queue.deliveries.front() {
-            Some(oldest) if oldest.published_bytes < published_bytes_min => {
-                queue.end = Some(oldest.before.clone());
-                queue.deliveries = VecDeque::new();
-                return true;
-            }
+            Some(oldest) if oldest.published_bytes < published_bytes_min => return queue.discard(),
             Some(_) => {}
             None => queue.deliveries.shrink_to(4),
         }

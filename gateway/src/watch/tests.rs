@@ -129,12 +129,16 @@ async fn stalled_watcher_is_evicted_at_its_first_unread_event_and_holds_no_memor
 #[tokio::test]
 async fn unfinished_transaction_or_failure_ends_a_subscription_where_it_can_resume() {
     let mut topics = Topics::new(cursor([0, 0]));
-    let [mut inside, mut outside] =
-        [("a", "b"), ("b", "c")].map(|it| Reader::new(&mut topics, it.0, it.1, [0, 0]));
+    let [mut inside, mut outside, mut stalled] =
+        [("a", "b"), ("b", "c"), ("b", "c")].map(|it| Reader::new(&mut topics, it.0, it.1, [0, 0]));
     topics.publish(changes(&[], 1, [1, 0]));
-    topics.publish(changes(&[("b", 0, 2, 2), ("a", 0, 3, 9)], 1, [3, 0]));
-    assert_eq!(inside.next(1), "end [1, 0]");
+    let mut second = changes(&[("b", 0, 2, 2), ("a", 0, 3, 9)], 1, [3, 0]);
+    let value = Bytes::from(vec![1; 100]);
+    second.events[0].0.value = value.clone();
+    topics.publish(second);
+    assert_eq!([inside.next(1), outside.next(1)], ["end [1, 0]", "b [3, 0]"]);
     topics.publish(changes(&[], 1, [9, 1]));
     topics.fail(&Error::shutting_down(), &[ShardId(1)].into());
-    assert_eq!([(); 2].map(|()| outside.next(1)), ["b [3, 0]", "error [9, 1]"]);
+    assert!(value.is_unique(), "an ended subscription holds no memory");
+    assert_eq!([outside.next(1), stalled.next(1)], ["error [9, 1]", "end [1, 0]"]);
 }
