@@ -16,12 +16,18 @@ const DEPTH_MAX: usize = 8000;
 /// A long string is encoded in parts of this size, between which the limits are checked.
 const PART_BYTES: usize = 4096;
 
-/// Encodes `value` with the `settings` of `cjson.luau`.
-pub(super) fn encode(lua: &Lua, control: &Control, settings: &Table, value: Value) -> mlua::Result<Value> {
+/// Encodes `value` with the `settings` of `cjson.luau`. `next` is Lua's function of that name.
+pub(super) fn encode(
+    lua: &Lua,
+    control: &Control,
+    next: &Function,
+    settings: &Table,
+    value: Value,
+) -> mlua::Result<Value> {
     let mut encoder = Encoder {
         control,
         settings,
-        next: lua.globals().raw_get("next")?,
+        next,
         depth_max: settings.raw_get("encode_max_depth")?,
         digits: settings.raw_get("encode_number_precision")?,
         output: Vec::new(),
@@ -85,7 +91,7 @@ struct Encoder<'a> {
     control: &'a Control,
     settings: &'a Table,
     /// Lua's `next`. Unlike an iterator of mlua's, it does not borrow the table.
-    next: Function,
+    next: &'a Function,
     depth_max: usize,
     digits: u8,
     output: Vec<u8>,

@@ -213,8 +213,10 @@ fn native_functions(lua: &Lua, control: &Arc<Control>) -> mlua::Result<Table> {
             msgpack::unpack(lua, &unpacker, input, limit as usize, &values)
         })?;
     let [encoder, decoder, searcher] = [control; 3].map(Arc::clone);
+    // `globals` would panic in a script that has used up its memory.
+    let next: Function = lua.globals().raw_get("next")?;
     let encode_json = lua.create_function(move |lua, (settings, value): (Table, LuaValue)| {
-        with_problem(json::encode(lua, &encoder, &settings, value))
+        with_problem(json::encode(lua, &encoder, &next, &settings, value))
     })?;
     let decode_json = lua.create_function(move |lua, (settings, text): (Table, LuaString)| {
         with_problem(json::decode(lua, &decoder, &settings, &text))

@@ -58,6 +58,8 @@ use crate::overlay::{Need, Overlay};
 /// The runs after which an attempt halves its batches with each further run. A script that finds its keys one
 /// by one then does not repeat the work of all others.
 const SHARED_RUNS_MAX: usize = 8;
+/// The runs of an attempt after which other tasks go first. Local loads and inline runs never suspend it.
+const CONSECUTIVE_RUNS_MAX: usize = 2;
 /// The runs of an attempt that may be followed by a validation. A long chain of keys would need too many.
 const VALIDATED_RUNS_MAX: usize = 4;
 /// The runs of an attempt after which a script that reads the time and still finds new keys needs a forecast.
@@ -467,6 +469,9 @@ impl<'a> Execution<'a> {
             self.runs += 1;
             if self.runs > SHARED_RUNS_MAX {
                 self.halve();
+            }
+            if self.runs > CONSECUTIVE_RUNS_MAX {
+                tokio::task::yield_now().await;
             }
             run_started = Some(Instant::now());
             outcomes = self.run_with_memory(deadline).await?;
