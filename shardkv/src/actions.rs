@@ -17,6 +17,8 @@ use crate::state_machine::ShardKv;
 /// The maximum number of shards whose expiry the leader attends to at a time: those whose next key expires
 /// first. The leader compares all actions whenever one changes, so there must not be thousands.
 const EXPIRING_SHARDS_MAX: usize = 64;
+/// How many pulls of one config and source [`ShardKv::first_actions`] lists before their first chunk.
+const WAITING_PULLS_MAX: usize = 64;
 
 /// One unit of I/O that the group's leader must perform.
 #[derive(Clone, PartialEq, Debug)]
@@ -108,8 +110,14 @@ pub enum Outcome {
 }
 
 impl ShardKv {
-    pub(crate) fn pending_actions(&self) -> Vec<Action> {
-        let mut actions = self.actions_without_txns();
+    /// Returns the actions without most of the pulls that have not begun, however many there are. That is
+    /// enough as long as no pull fails: one that is stuck may depend on a later one.
+    pub fn first_actions(&self) -> Vec<Action> {
+        self.pending_actions(WAITING_PULLS_MAX)
+    }
+
+    pub(crate) fn pending_actions(&self, waiting_pulls_max: usize) -> Vec<Action> {
+        let mut actions = self.actions_without_txns(waiting_pulls_max);
         // Locks must be released during a freeze and a recovery too.
         if self.has_open_txns() {
             actions.insert(0, Action::ResolveTxns);
@@ -117,7 +125,7 @@ impl ShardKv {
         actions
     }
 
-    fn actions_without_txns(&self) -> Vec<Action> {
+    fn actions_without_txns(&self, waiting_pulls_max: usize) -> Vec<Action> {
         if self.is_restoring() {
             let mut actions = vec![Action::AwaitRestore { restore: self.group.open_restore_id }];
             if self.group.config > self.group.reported {
@@ -141,7 +149,7 @@ impl ShardKv {
             let served = self.expiring.iter().filter(|shard| self.serves(**shard));
             return served.map(|&shard| Action::Expire { shard }).collect();
         }
-        let pulls = self.moving.pulls().filter_map(|shard| self.pull_action(shard));
+        let pulls = self.moving.pulls(waiting_pulls_max).filter_map(|shard| self.pull_action(shard));
         let deletes = self
             .pending_source_gcs
             .iter()
@@ -168,7 +176,7 @@ impl ShardKv {
     /// The collections are copied on write, so one that has changed has another address. The states of single
     /// shards matter only during a pull, and for choosing among too many expiring shards.
     pub(crate) fn has_same_action_inputs(&self, before: &Self) -> bool {
-        self.moving.pulls().next().is_none()
+        self.moving.pulls(1).next().is_none()
             && self.expiring.len() <= EXPIRING_SHARDS_MAX
             && self.group == before.group
             && self.has_open_txns() == before.has_open_txns()

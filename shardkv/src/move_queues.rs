@@ -10,12 +10,6 @@ use flotilla_types::{ConfigNum, GroupId, ShardId};
 
 use crate::state::{Phase, ShardState};
 
-/// How many pulls of one config and source may wait for their first chunk at a time.
-///
-/// A pull depends only on the same shard's moves in earlier configs, which have their own queues, so the
-/// limit cannot cause a deadlock. An unreachable source does not delay the pulls from others.
-const WAITING_PULLS_MAX: usize = 64;
-
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Queue {
     /// Shards that leave this group. The target drives their moves. A sealed shard's keys no longer expire.
@@ -76,13 +70,14 @@ impl MoveQueues {
         self.0.first_key_value().map(|((config, _), _)| *config)
     }
 
-    /// Returns the incoming shards that the leader should pull now.
-    pub(crate) fn pulls(&self) -> impl Iterator<Item = ShardId> {
-        self.0.iter().flat_map(|((_, queue), shards)| {
+    /// Returns the incoming shards that have started, and up to `waiting_max` others of each config and
+    /// source.
+    pub(crate) fn pulls(&self, waiting_max: usize) -> impl Iterator<Item = ShardId> {
+        self.0.iter().flat_map(move |((_, queue), shards)| {
             let count = match queue {
                 Queue::Outgoing { .. } => 0,
                 Queue::Started => shards.len(),
-                Queue::Waiting(_) => WAITING_PULLS_MAX,
+                Queue::Waiting(_) => waiting_max,
             };
             shards.iter().copied().take(count)
         })

@@ -344,7 +344,7 @@ impl StateMachine for ShardKv {
     }
 
     fn actions(&self) -> Vec<Action> {
-        self.pending_actions()
+        self.pending_actions(usize::MAX)
     }
 
     fn resolve(&self, action: &Action, outcome: Outcome) -> Option<Command> {

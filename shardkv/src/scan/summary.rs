@@ -253,17 +253,17 @@ fn count_outside(
     let mut count = 0;
     for bounds in [[&first, &query.start], [&query.end, &last]] {
         let [start, end] = bounds.map(|bound| prefix.key(KeySpace::Data, &[bound]));
-        let mut gives_up = false;
+        let mut is_too_many = false;
         rows.scan_with(&start, &end, &mut |_, value| {
             count += 1;
             tally.outside_rows += 1;
             tally.outside_bytes += value.len();
-            gives_up = count > rows_max
+            is_too_many = count > rows_max
                 || tally.outside_rows > COUNT_ROWS_MAX
                 || tally.outside_bytes > COUNT_BYTES_MAX;
-            if gives_up { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if is_too_many { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        if gives_up {
+        if is_too_many {
             return Ok(None);
         }
     }

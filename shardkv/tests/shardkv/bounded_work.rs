@@ -214,9 +214,11 @@ fn leader_pulls_a_bounded_number_of_waiting_shards_from_each_source_and_config()
     }
     let pulled = |group: &Group| -> Vec<u32> {
         let shard = |action| if let Action::Pull { shard, .. } = action { Some(shard.get()) } else { None };
-        group.kv.actions().into_iter().filter_map(shard).collect()
+        group.kv.first_actions().into_iter().filter_map(shard).collect()
     };
     assert_eq!(pulled(&group), (0..64).chain(2000..2064).chain(1000..1064).collect::<Vec<_>>());
+    let is_pull = |action: &&Action| matches!(action, Action::Pull { .. });
+    assert_eq!(group.kv.actions().iter().filter(is_pull).count(), 3000);
     group.apply(Kind::AbandonMove(MoveId { shard: 0, config: 2 }));
     assert_eq!(pulled(&group)[..64], (1..65).collect::<Vec<_>>());
 }

@@ -28,6 +28,7 @@ mod leaders;
 mod load;
 mod locks;
 mod many_groups;
+mod many_moves;
 mod multi_raft;
 mod outages;
 mod partial_failures;

@@ -14,6 +14,7 @@ use std::time::Duration;
 use flotilla_proto::kv_v1::{Chunk, TransferCursor, TransferPhase, TransferReply};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::{Action, Outcome, ShardKv};
+use flotilla_types::StateMachine;
 use futures::future::BoxFuture;
 use tokio::time::sleep;
 
@@ -72,6 +73,13 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
                 Action::AwaitRestore { restore } => inner.await_restore(restore).await,
             }
         })
+    }
+
+    fn actions(&self, machine: &ShardKv, mut failed: &mut dyn Iterator<Item = &Action>) -> Vec<Action> {
+        match Iterator::any(&mut failed, |action| matches!(action, Action::Pull { .. })) {
+            true => machine.actions(),
+            false => machine.first_actions(),
+        }
     }
 
     fn work_id(&self, action: &Action) -> WorkId {

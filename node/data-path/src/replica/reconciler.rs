@@ -13,6 +13,7 @@
 //! [`ActionExecutor::next_action`] returns runs while the previous outcome is still being committed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::iter::empty;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,6 +59,13 @@ pub trait ActionExecutor<M: StateMachine>: Send + Sync + 'static {
     /// # Errors
     /// Fails if this attempt did not produce an outcome. The reconciler retries with backoff.
     fn execute(&self, action: M::Action) -> BoxFuture<'static, Result<M::Outcome, ActionError>>;
+
+    /// Returns the actions of `machine` that are worth starting, given those whose last attempt has `failed`.
+    /// It may omit an action that will be listed once others are done.
+    fn actions(&self, machine: &M, failed: &mut dyn Iterator<Item = &M::Action>) -> Vec<M::Action> {
+        let _ = failed;
+        machine.actions()
+    }
 
     /// Returns the work that `action` is a step of. The reconciler runs only one step of it at a time.
     fn work_id(&self, action: &M::Action) -> WorkId;
@@ -192,7 +200,9 @@ impl<M: StateMachine> Reconciler<M> {
             return None;
         }
         let mut delayed_before = std::mem::take(&mut self.delayed);
-        for action in self.group.actions() {
+        let failed = &mut delayed_before.values().map(|delayed| &delayed.action);
+        let actions = self.executor.actions(&self.group.machine(), failed);
+        for action in actions {
             let work = self.executor.work_id(&action);
             let delayed = delayed_before.remove(&work).filter(|delayed| delayed.action == action);
             let is_due = delayed.as_ref().is_none_or(|delayed| delayed.retry_at <= now);
@@ -315,7 +325,7 @@ async fn commit_outcome<M: StateMachine>(
         sleep(Duration::from_millis(env.random.below(SLOW_PROPOSAL_MS))).await;
         group.propose_bulk(command).await.map_err(|error| ActionError(error.to_string()))?;
     }
-    if !executor.is_repeatable(action) && group.actions().contains(action) {
+    if !executor.is_repeatable(action) && executor.actions(&group.machine(), &mut empty()).contains(action) {
         return Err(ActionError("the result was committed but had no effect".to_owned()));
     }
     probe_name.into_iter().for_each(|probe_name| env.failpoints.hit(probe_name));
