@@ -123,9 +123,9 @@ pub(crate) fn assess(
     let demand = Demand::new(state, measured);
     // Replicas that are uneven only while a node is down must not get groups for good.
     let are_all_up = state.registry().nodes.iter().filter(|record| !record.drained).count() == nodes;
-    let is_uneven = are_all_up && !groups.is_multiple_of(step);
+    let is_uneven = !groups.is_multiple_of(step);
     let disk = measured.filling_node.filter(|_| is_uneven).map(|node| Shortage::Disk { node });
-    let between_nodes = disk.or_else(|| demand.cpu_shortage()).filter(|_| groups < nodes);
+    let between_nodes = disk.or_else(|| demand.cpu_shortage()).filter(|_| are_all_up && groups < nodes);
     let shortage = between_nodes.or_else(|| demand.apply_shortage())?;
     Some(((groups + 1).next_multiple_of(step), shortage))
 }

@@ -31,7 +31,7 @@ pub(crate) fn configure(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Conf
         "auto-groups" if settings.has_auto_groups() => settings.groups_per_node = None,
         _ => {}
     }
-    if matches!(setting.name, "groups-per-node" | "auto-groups") {
+    if setting.name == if settings.has_auto_groups() { "auto-groups" } else { "groups-per-node" } {
         settings.groups_declined = 0;
     }
     if settings != before {

@@ -90,6 +90,22 @@ fn idle_cluster_has_the_fewest_groups_that_use_all_nodes() {
     cluster.ctrler.apply_ok(Kind::Leave(Leave { gids: vec![2] }));
     cluster.ctrler.settle_all();
     assert_eq!(cluster.grow(), 1, "the operator has removed it");
+    cluster.ctrler.apply_ok(configure("groups-per-node", "1"));
+    assert_eq!(cluster.grow(), 4);
+    cluster.ctrler.apply_ok(Kind::Leave(Leave { gids: vec![1] }));
+    cluster.ctrler.settle_all();
+    cluster.ctrler.apply_ok(configure("auto-groups", "0"));
+    assert_eq!(cluster.grow(), 3, "that setting was off already");
+}
+
+#[test]
+fn no_group_is_added_for_cpu_while_a_node_is_down() {
+    let mut cluster = Cluster::new(6);
+    cluster.set_cpu(SHORT, IDLE);
+    assert!(cluster.shortage().is_some());
+    let availability = |node| if node == 6 { Availability::Down } else { Availability::Up };
+    let growth = growth::assess(&cluster.ctrler.state_machine, &cluster.measured, availability, |_, _| false);
+    assert_eq!(growth.expect("the setting is on").shortage, None);
 }
 
 #[test]
