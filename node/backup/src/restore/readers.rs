@@ -30,8 +30,8 @@ use crate::BackupContext;
 use crate::file_permits::{FILE_PERMITS, permits_for};
 use crate::target;
 
-/// The number of ordinary files that a node reads concurrently for one restore. Each buffers some megabytes, so
-/// this bounds the memory use regardless of the dump's size.
+/// The number of ordinary files that a node reads concurrently for one restore. Each buffers some megabytes,
+/// so this bounds the memory use regardless of the dump's size.
 pub const CONCURRENT_FILES_MAX: usize = 6;
 /// A large file counts as two ordinary ones.
 const LARGE_FILE_PERMITS: u32 = 2 * FILE_PERMITS as u32;

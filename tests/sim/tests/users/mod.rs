@@ -37,7 +37,7 @@ fn confirmed_access_changes_hold_under_faults_and_survive_a_restore() {
         "users_restored",
         "certificate_cutoffs_checked",
     ];
-    assert_seeds_reach(1..=3, flags, &names);
+    assert_seeds_reach(1..=6, flags, &names);
 }
 
 #[test]
