@@ -1,8 +1,8 @@
 //! The commands on all keys of a database: `KEYS`, `RANDOMKEY`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 //!
 //! `DBSIZE` is a count at the leaders. The others scan the whole cluster, and start again if a
-//! [`KeySetReader`] finds that the set of keys has changed meanwhile. A short `KEYS` in a cluster of one
-//! group is a single read. Only `KEYS` also runs on an overlay, and so in transactions and scripts.
+//! [`KeySetReader`] finds that the set of keys has changed meanwhile. Only `KEYS` also runs on an overlay,
+//! and so in transactions and scripts.
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
@@ -17,7 +17,6 @@ use flotilla_proto::v1;
 use flotilla_server::auth::{Permission, audit};
 use flotilla_server::quota::MemoryPermit;
 use flotilla_types::ShardId;
-use flotilla_types::cluster_version::THIRD;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::{DATABASES, database_prefix};
 use flotilla_types::limits::TXN_KEYS_MAX;
@@ -87,17 +86,6 @@ fn keys_in_batch(overlay: &mut Overlay, args: &[Bytes]) -> Result<Value, Stop> {
 async fn find_keys(gateway: &Gateway, call: &Call, database: u8, glob: &Glob) -> Result<Value, Error> {
     let prefixes = readable_prefixes(&call.caller, database, glob.prefix())?;
     let matches = |entry: &v1::Entry| glob.matches(&name_of(&entry.key));
-    let config = gateway.topology().config;
-    if let [prefix] = &prefixes[..]
-        && config.cluster_version >= THIRD
-        && config.shards.windows(2).all(|owners| owners[0] == owners[1])
-    {
-        let page = gateway.scan_page(call, database, keys_request(prefix, 0)).await?;
-        if !page.more {
-            let found = page.entries.iter().filter(|entry| matches(entry));
-            return Ok(Value::Array(found.map(|entry| Value::bulk(name_of(&entry.key).to_vec())).collect()));
-        }
-    }
     let mut reader = gateway.key_set_reader(call, prefixes).await?;
     let Limits { listed_keys, listed_bytes, .. } = Limits::large(gateway);
     let limits = ListLimits { examined_keys: EXAMINED_KEYS_MAX, keys: listed_keys, bytes: listed_bytes };
