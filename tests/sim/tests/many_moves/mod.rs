@@ -11,6 +11,7 @@ const SHARDS: u32 = 450;
 fn shards_that_a_source_lacks_do_not_hold_up_those_that_it_has() {
     let groups = vec![(1, vec![4]), (2, vec![1, 2, 3]), (3, vec![1, 2, 3])];
     scripted::with_cluster(scripted::plan(4, SHARDS, groups), async |world, client| {
+        scripted::converge(&world, &client).await;
         let config = client.admin().query(None).await.expect("a response").config.expect("a config");
         let shards_of = |gid| -> Vec<ShardId> {
             config.owners().filter(|(_, owner)| *owner == GroupId(gid)).map(|(shard, _)| shard).collect()
