@@ -1,11 +1,16 @@
 //! More moves than a leader starts at a time.
 
+use std::time::Duration;
+
 use flotilla_proto::kv_v1::ShardPhase;
 use flotilla_types::{GroupId, ShardId};
+use tokio::time::{Instant, sleep};
 
 use crate::scripted;
 
 const SHARDS: u32 = 450;
+/// In simulated time. The pulls that fail come first, and each has a turn at the slots for moves.
+const TIME_MAX: Duration = Duration::from_secs(600);
 
 #[test]
 fn shards_that_a_source_lacks_do_not_hold_up_those_that_it_has() {
@@ -23,10 +28,14 @@ fn shards_that_a_source_lacks_do_not_hold_up_those_that_it_has() {
         for gid in [1, 2] {
             client.admin().leave([GroupId(gid)]).await.expect("a new config");
         }
-        scripted::wait_until("group 3 serves the shards that group 2 had", || {
+        let have_arrived = || {
             let machine = scripted::leader_replica(&world, 3).machine();
-            held.iter().all(|shard| machine.phase(*shard) == ShardPhase::Serving).then_some(())
-        })
-        .await;
+            held.iter().all(|shard| machine.phase(*shard) == ShardPhase::Serving)
+        };
+        let started = Instant::now();
+        while !have_arrived() {
+            assert!(started.elapsed() < TIME_MAX, "group 3 does not serve the shards that group 2 had");
+            sleep(Duration::from_secs(1)).await;
+        }
     });
 }
