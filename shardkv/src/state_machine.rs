@@ -19,7 +19,7 @@ use crate::actions::{Action, Outcome};
 use crate::api::command::Kind;
 use crate::api::op::{Kind as OpKind, Op};
 use crate::api::txn::IntentId;
-use crate::api::{self, Code, Command, Query, QueryResult, Reply, Response, ShardPhase};
+use crate::api::{self, Code, Command, Query, QueryResult, Reply, Response, ScanOutput, ShardPhase};
 use crate::invariants::{group_violation, shard_violation};
 use crate::move_queues::MoveQueues;
 use crate::options::Options;
@@ -437,10 +437,13 @@ impl PerformanceHints<Command, Query> for ShardKv {
     fn is_short_scan(query: &Query) -> bool {
         const ROWS_AND_SHARDS_MAX: usize = 256;
         let Query::Scan { scan, .. } = query else { return false };
+        // A count may need few rows. If it needs many, the reader stops it.
+        let is_count = scan.validation.is_some_and(|it| it.output() != ScanOutput::Rows);
+        let rows = if is_count { 1 } else { scan.rows_max };
         // Prefixes and bounds cost time for each shard, which no limit on the rows that are read would stop.
         scan.key_set_prefixes.is_empty()
             && scan.start.len() + scan.end.len() <= KEY_BYTES_MAX
-            && (1..=ROWS_AND_SHARDS_MAX.saturating_sub(scan.shards.len())).contains(&scan.rows_max)
+            && (1..=ROWS_AND_SHARDS_MAX.saturating_sub(scan.shards.len())).contains(&rows)
     }
 
     fn is_bulk_scan(query: &Query) -> bool {

@@ -25,6 +25,8 @@ use crate::values::DataRow;
 /// the group's other scans. The client then scans the range page by page.
 const COUNT_ROWS_MAX: usize = 500_000;
 const COUNT_BYTES_MAX: usize = 128 * 1024 * 1024;
+/// The fewest keys of a shard for which reading those outside a range is worth its second seek.
+const SUBTRACTED_KEYS_MIN: u64 = 16;
 
 /// The progress of a count.
 #[derive(Default)]
@@ -188,6 +190,7 @@ impl ShardKv {
         let stored = state.databases.counts().nth(database.into()).map_or(0, |count| count.keys);
         if !has_ttls
             && tally.has_most_keys
+            && stored >= SUBTRACTED_KEYS_MIN
             && let Some(outside) =
                 count_outside(rows, query, state.prefix(shard), database, stored / 2, tally)?
         {

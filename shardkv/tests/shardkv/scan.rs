@@ -222,6 +222,8 @@ fn scan_is_short_only_with_few_rows_short_bounds_and_no_key_sets() {
     let short = || ScanQuery { shards: vec![ShardId(0)], rows_max: 100, ..ScanQuery::default() };
     assert!(is_short(short()));
     assert!(!is_short(ScanQuery { rows_max: 1000, ..short() }));
+    let validation = Some(ScanValidation { output: ScanOutput::Count.into(), ..Default::default() });
+    assert!(is_short(ScanQuery { rows_max: 1000, validation, ..short() }));
     assert!(!is_short(ScanQuery { end: vec![7_u8; 10_000].into(), ..short() }));
     assert!(!is_short(ScanQuery { key_set_prefixes: vec![Bytes::new()], ..short() }));
 }
