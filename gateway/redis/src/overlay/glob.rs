@@ -74,6 +74,9 @@ impl Glob {
 
     /// Returns whether the pattern matches all of `input`.
     pub fn matches(&self, input: &[u8]) -> bool {
+        if self.steps == 0 {
+            return input.is_empty() || self.words[0].stars != 0;
+        }
         let mut reached = vec![0_u64; self.words.len()];
         reached[0] = 1;
         for byte in input {
