@@ -11,6 +11,7 @@ use flotilla_cloud_migration::command::{Create, Empty, Forget, Kind, SetSchedule
 use flotilla_cloud_migration::{
     ChangeCutoverRequest, Command, CutoverState, Job, JobOptions, JobState, JobTarget,
 };
+use flotilla_node_base::controller::job_cache::JobsSnapshot;
 use flotilla_node_data::replica::HostedReplica;
 use flotilla_node_data::status::redact;
 use flotilla_objstore::ObjstoreError;
@@ -29,7 +30,7 @@ use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::{self, Code, Query, QueryResult};
 use flotilla_types::wire::decode_strict;
 use futures::{Stream, stream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
@@ -43,6 +44,9 @@ use crate::BackupContext;
 const PAGE_FILES_MAX: u32 = 1000;
 /// How often a watcher receives an update, with current throughput, while the jobs do not change.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+/// How often it does while files are dumped or uploaded. Each of thousands of files changes the job, and an
+/// update makes the workers visit all their shards.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The longest time for which a `List` long poll is held.
 const LONG_POLL_TIMEOUT_MAX: Duration = Duration::from_secs(5);
@@ -396,23 +400,20 @@ impl MigrationService for MigrationHandler {
         let stop = self.context.replicas.shutdown_token().clone();
         let quota = ClientQuota::of(&request)?;
         let spawner = self.context.env.spawner.clone();
-        let updates = stream::unfold((jobs_rx, true), move |(mut jobs_rx, first)| {
+        let updates = stream::unfold((jobs_rx, None), move |(mut jobs_rx, previous)| {
             let job_client = job_client.clone();
             let stop = stop.clone();
             let quota = quota.clone();
             let spawner = spawner.clone();
             async move {
-                if !first {
-                    let changed = timeout(WATCH_INTERVAL, jobs_rx.changed());
-                    tokio::select! {
-                        () = stop.cancelled() => return None,
-                        changed = changed => if matches!(changed, Ok(Err(_))) { return None },
-                    }
+                if let Some(state) = previous {
+                    stop.run_until_cancelled(wait_for_update(&mut jobs_rx, id, state)).await??;
                 }
                 let latest = jobs_rx.borrow_and_update().jobs.get(&id).cloned()?;
                 // This stream is not polled while its client does not read, so it must not hold a permit.
                 let workers = spawner.run(worker_statuses(quota, job_client, latest.clone())).await?;
-                Some((Ok(WatchResponse { job: Some(latest), workers }), (jobs_rx, false)))
+                let state = Some(latest.state());
+                Some((Ok(WatchResponse { job: Some(latest), workers }), (jobs_rx, state)))
             }
         });
         Ok(Response::new(Box::pin(take_until_finished(updates))))
@@ -576,6 +577,23 @@ impl MigrationService for MigrationHandler {
         let _permit = quota.permit(Work::Report).await;
         Ok(Response::new(self.worker_status()))
     }
+}
+
+/// Waits until the watcher of job `id`, who last saw it in `state`, is due an update. Returns `None` if the
+/// node is stopping.
+async fn wait_for_update(
+    jobs_rx: &mut watch::Receiver<JobsSnapshot>,
+    id: u64,
+    state: JobState,
+) -> Option<()> {
+    let has_left = |cached: &JobsSnapshot| cached.jobs.get(&id).is_none_or(|job| job.state() != state);
+    let is_closed = match state {
+        JobState::Dump | JobState::Upload => {
+            matches!(timeout(PROGRESS_INTERVAL, jobs_rx.wait_for(has_left)).await, Ok(Err(_)))
+        }
+        _ => matches!(timeout(WATCH_INTERVAL, jobs_rx.changed()).await, Ok(Err(_))),
+    };
+    (!is_closed).then_some(())
 }
 
 /// Ends the stream after the first update in which the job has ended and has no cleanup pending.
