@@ -1,6 +1,7 @@
 //! [`Executor`]: chooses the path of a window, and holds what the executions of a node share.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -27,6 +28,7 @@ use super::optimistic::Execution;
 use super::pubsub::Outbox;
 use super::retry::{self, Delay, Next, Waited};
 use super::runner::Runner;
+use super::stall;
 use crate::overlay::limits::Limits;
 use crate::overlay::page_cache::PageCache;
 use crate::overlay::working_memory::Meter;
@@ -121,12 +123,13 @@ impl Executor {
         let mut period_started = started;
         let mut deadline = first.call.deadline();
         loop {
-            let result = self.execute_once(place, window, deadline).await;
+            let (result, was_stalled) = stall::detect(pin!(self.execute_once(place, window, deadline))).await;
             // A client that has left would lose the element, as it does if it leaves during the attempt that
             // succeeds. As in Redis, the command's own timeout does not end the wait for a script.
             let has_left = wait.is_some_and(|wait| wait.interrupted.is_cancelled());
             let may_extend = !has_left && first.call.deadline.is_none();
-            match retry::after_execution(result, Waited { started, period_started, may_extend }) {
+            match retry::after_execution(result, Waited { started, period_started, may_extend, was_stalled })
+            {
                 Next::Finish(outcomes) => return self.record(window, outcomes),
                 Next::Resubmit => {}
                 Next::Extend => {

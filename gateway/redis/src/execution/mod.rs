@@ -32,3 +32,4 @@ pub(crate) mod peers;
 pub(crate) mod pubsub;
 mod retry;
 mod runner;
+mod stall;

@@ -148,6 +148,8 @@ pub(super) struct Waited {
     pub period_started: Instant,
     /// Whether its client can wait for another period.
     pub may_extend: bool,
+    /// Whether the node's own process was stalled during the latest execution.
+    pub was_stalled: bool,
 }
 
 /// What follows an execution.
@@ -160,15 +162,19 @@ pub(super) enum Next {
     Extend,
 }
 
-/// Returns what follows `result`. Only a window that needs the keys or the queue of a large request waits
-/// longer than one period, as it would wait for a script in Redis.
+/// Returns what follows `result`. A window waits longer than one period only where it would in Redis: for the
+/// keys or the queue of a large request, as for a script, and after a stall of the node itself.
 pub(super) fn after_execution(result: Result<Vec<BatchOutcome>, Delay>, waited: Waited) -> Next {
     let may_extend = || waited.may_extend && waited.started.elapsed() < LARGE_TIME_MAX;
     let has_waited_for_key = |outcome: &BatchOutcome| {
         outcome.error().is_some_and(Error::is_key_held) && waited.period_started.elapsed() >= LONG_WAIT
     };
+    let has_timed_out = |error: &Error| matches!(error.reason, Reason::Overloaded | Reason::Unavailable);
+    let needs_period = |outcome: &BatchOutcome| {
+        has_waited_for_key(outcome) || waited.was_stalled && outcome.error().is_some_and(has_timed_out)
+    };
     match result {
-        Ok(outcomes) if outcomes.first().is_some_and(has_waited_for_key) && may_extend() => Next::Extend,
+        Ok(outcomes) if outcomes.first().is_some_and(needs_period) && may_extend() => Next::Extend,
         Ok(outcomes) => Next::Finish(outcomes),
         Err(Delay::BehindLargeRequest) if may_extend() => Next::Extend,
         Err(_) => Next::Resubmit,

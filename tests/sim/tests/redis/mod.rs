@@ -9,6 +9,7 @@ mod health;
 mod keep_alive;
 pub mod keyspace;
 mod listing;
+mod own_pause;
 mod pubsub;
 
 const CLIENTS: &str =

@@ -1,0 +1,50 @@
+//! The clients of a node that is itself paused for longer than a request may take.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::keyspace::Connection;
+use crate::scripted;
+
+#[test]
+fn requests_in_flight_get_no_error_after_a_long_pause_of_their_node() {
+    let commands =
+        ["EVAL \"return redis.call('incr', KEYS[1])\" 1 a", "HINCRBY h f 1", "INCR b", "EXISTS a h"];
+    scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        let mut replies = 0;
+        for node in [2, 3] {
+            world.net.degrade(1, node, Duration::from_millis(5), 0);
+        }
+        for (leader, delay_ms) in [1, 2].into_iter().flat_map(|leader| [1, 4, 8, 14].map(|ms| (leader, ms))) {
+            Box::pin(scripted::place_leader(&world, &client, 1, leader)).await;
+            let mut connections = Vec::new();
+            for _ in 0..3 * commands.len() {
+                let mut connection = Connection::open(&world, 1).await;
+                assert_eq!(connection.run("SET first v").await, "+OK");
+                connections.push(connection);
+            }
+            for (connection, command) in connections.iter_mut().zip(commands.iter().cycle()) {
+                connection.send(command).await;
+            }
+            sleep(Duration::from_millis(delay_ms)).await;
+            // `World::pause` would reset most connections, as if Redis clients had HTTP/2 keepalive.
+            world.host(1).process.set_paused(true);
+            sleep(Duration::from_secs(12)).await;
+            // The requests in flight thus conflict, and need another attempt.
+            let mut other = Connection::open(&world, 2).await;
+            for command in commands {
+                assert!(other.run(command).await.starts_with(':'), "{command}");
+            }
+            world.host(1).process.set_paused(false);
+            for (connection, command) in connections.iter_mut().zip(commands.iter().cycle()) {
+                // A node that cannot tell whether a write was applied closes the connection.
+                let reply = connection.read_line().await;
+                assert!(!reply.starts_with('-'), "{command}, {delay_ms} ms, leader {leader}: {reply}");
+                replies += usize::from(reply.starts_with(':'));
+            }
+            scripted::converge(&world, &client).await;
+        }
+        assert!(replies >= 48, "only {replies} requests have succeeded");
+    });
+}
