@@ -169,9 +169,9 @@ pub(super) fn after_execution(result: Result<Vec<BatchOutcome>, Delay>, waited: 
     let has_waited_for_key = |outcome: &BatchOutcome| {
         outcome.error().is_some_and(Error::is_key_held) && waited.period_started.elapsed() >= LONG_WAIT
     };
-    let has_timed_out = |error: &Error| matches!(error.reason, Reason::Overloaded | Reason::Unavailable);
+    let is_transient = |error: &Error| matches!(error.reason, Reason::Overloaded | Reason::Unavailable);
     let needs_period = |outcome: &BatchOutcome| {
-        has_waited_for_key(outcome) || waited.was_stalled && outcome.error().is_some_and(has_timed_out)
+        has_waited_for_key(outcome) || waited.was_stalled && outcome.error().is_some_and(is_transient)
     };
     match result {
         Ok(outcomes) if outcomes.first().is_some_and(needs_period) && may_extend() => Next::Extend,

@@ -1,5 +1,6 @@
 //! The clients of a node that is itself paused for longer than a request may take.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -13,6 +14,13 @@ fn requests_in_flight_get_no_error_after_a_long_pause_of_their_node() {
         ["EVAL \"return redis.call('incr', KEYS[1])\" 1 a", "HINCRBY h f 1", "INCR b", "EXISTS a h"];
     scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
         let mut replies = 0;
+        // For each command, how often it was sent and how often it was acknowledged.
+        let mut counts = BTreeMap::<&str, (u64, u64)>::new();
+        let mut count = |command, is_acknowledged| {
+            let (sent, acknowledged) = counts.entry(command).or_default();
+            *sent += 1;
+            *acknowledged += u64::from(is_acknowledged);
+        };
         for node in [2, 3] {
             world.net.degrade(1, node, Duration::from_millis(5), 0);
         }
@@ -35,6 +43,7 @@ fn requests_in_flight_get_no_error_after_a_long_pause_of_their_node() {
             let mut other = Connection::open(&world, 2).await;
             for command in commands {
                 assert!(other.run(command).await.starts_with(':'), "{command}");
+                count(command, true);
             }
             world.host(1).process.set_paused(false);
             for (connection, command) in connections.iter_mut().zip(commands.iter().cycle()) {
@@ -42,9 +51,19 @@ fn requests_in_flight_get_no_error_after_a_long_pause_of_their_node() {
                 let reply = connection.read_line().await;
                 assert!(!reply.starts_with('-'), "{command}, {delay_ms} ms, leader {leader}: {reply}");
                 replies += usize::from(reply.starts_with(':'));
+                count(command, reply.starts_with(':'));
             }
             scripted::converge(&world, &client).await;
         }
         assert!(replies >= 48, "only {replies} requests have succeeded");
+        let mut connection = Connection::open(&world, 2).await;
+        for (increment, read) in commands.into_iter().zip(["INCRBY a 0", "HINCRBY h f 0", "INCRBY b 0"]) {
+            let value: u64 = connection.run(read).await[1..].parse().expect("a number");
+            let (sent, acknowledged) = counts[increment];
+            assert!(
+                (acknowledged..=sent).contains(&value),
+                "{increment}: {value}, after {acknowledged} of {sent}"
+            );
+        }
     });
 }
