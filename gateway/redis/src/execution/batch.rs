@@ -46,6 +46,8 @@ pub(crate) struct AtomicBatch {
     pub watches: Vec<Compare>,
     /// Whether the store has found one of them false. It then stays false.
     pub has_failed_watch: AtomicBool,
+    /// Set on the first batch of a window once its client has closed the connection.
+    pub has_client_left: AtomicBool,
     /// The database that is selected at its start.
     pub database: u8,
     /// Set if another node has forwarded it. The batches of a window share it.
@@ -62,6 +64,7 @@ impl AtomicBatch {
             actions,
             watches: Vec::new(),
             has_failed_watch: false.into(),
+            has_client_left: false.into(),
             database,
             forwarded: None,
             effects: Mutex::default(),

@@ -124,6 +124,8 @@ impl Executor {
         let mut deadline = first.call.deadline();
         loop {
             let (result, was_stalled) = stall::detect(pin!(self.execute_once(place, window, deadline))).await;
+            // A client that left during the stall may have made later writes through another node.
+            let was_stalled = was_stalled && !first.has_client_left.load(Ordering::Relaxed);
             // A client that has left would lose the element, as it does if it leaves during the attempt that
             // succeeds. As in Redis, the command's own timeout does not end the wait for a script.
             let has_left = wait.is_some_and(|wait| wait.interrupted.is_cancelled());

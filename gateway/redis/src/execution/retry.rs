@@ -148,7 +148,7 @@ pub(super) struct Waited {
     pub period_started: Instant,
     /// Whether its client can wait for another period.
     pub may_extend: bool,
-    /// Whether the node's own process was stalled during the latest execution.
+    /// Whether the node's own process was stalled during the latest execution, and the client still waits.
     pub was_stalled: bool,
 }
 

@@ -385,6 +385,9 @@ impl<'a> Connection<'a> {
             } else {
                 self.start_window();
             }
+            if self.socket_state != SocketState::Open {
+                self.pipeline.record_client_left();
+            }
             has_progressed |= self.poll_window(cx);
             has_progressed |= self.pipeline.reply(&mut self.output, self.protocol);
             if let Some(request) = self.pipeline.next_barrier() {

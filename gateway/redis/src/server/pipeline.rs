@@ -15,6 +15,7 @@
 use std::collections::VecDeque;
 use std::mem::replace;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use flotilla_resources::blocking::blocking_if;
 
@@ -146,6 +147,15 @@ impl<'a> Pipeline<'a> {
         }
         self.window_length = window.len();
         (!window.is_empty()).then_some(window)
+    }
+
+    /// Tells the window in flight that its client has closed the connection.
+    pub fn record_client_left(&self) {
+        let first = self.slots.iter().find_map(|slot| match &slot.state {
+            SlotState::Batch(batch, _) => Some(batch),
+            _ => None,
+        });
+        first.inspect(|batch| batch.has_client_left.store(true, Ordering::Relaxed));
     }
 
     /// Records the outcomes of the first batches of the window. The others have not run.

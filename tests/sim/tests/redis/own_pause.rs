@@ -67,3 +67,32 @@ fn requests_in_flight_get_no_error_after_a_long_pause_of_their_node() {
         }
     });
 }
+
+#[test]
+fn writes_of_clients_that_left_during_the_pause_get_no_further_attempt() {
+    scripted::with_cluster(scripted::plan(3, 2, vec![(1, vec![1, 2, 3])]), async |world, client| {
+        for node in [2, 3] {
+            world.net.degrade(1, node, Duration::from_millis(5), 0);
+        }
+        Box::pin(scripted::place_leader(&world, &client, 1, 1)).await;
+        let mut connections = Vec::new();
+        for _ in 0..3 {
+            let mut connection = Connection::open(&world, 1).await;
+            assert_eq!(connection.run("SET first v").await, "+OK");
+            connections.push(connection);
+        }
+        for connection in &mut connections {
+            connection.send("EVAL \"return redis.call('incr', KEYS[1])\" 1 a").await;
+        }
+        sleep(Duration::from_millis(4)).await;
+        world.host(1).process.set_paused(true);
+        sleep(Duration::from_secs(12)).await;
+        drop(connections);
+        let mut other = Connection::open(&world, 2).await;
+        assert_eq!(other.run("SET a 100").await, "+OK");
+        sleep(Duration::from_secs(1)).await;
+        world.host(1).process.set_paused(false);
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(other.run("INCRBY a 0").await, ":100");
+    });
+}
