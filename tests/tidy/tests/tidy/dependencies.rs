@@ -18,7 +18,9 @@ const PRODUCT: &[(&str, &str)] = &[
     ("tls", "resources"),
     ("env", "types tls resources"),
     ("messages", "types"),
-    ("shardkv", "types messages"),
+    ("etcd-messages", ""),
+    ("keyspace", "types etcd-messages"),
+    ("shardkv", "types messages etcd-messages keyspace"),
     ("cloud-migration", "types messages"),
     ("shardctrler", "types messages cloud-migration"),
     ("dump", "types messages"),
@@ -27,12 +29,13 @@ const PRODUCT: &[(&str, &str)] = &[
     ("proto", "types messages"),
     ("raft-store", "types resources env proto"),
     ("client", "types resources env proto"),
-    ("admin", "types resources env proto client"),
+    ("admin", "types resources env proto etcd-messages client"),
     ("reserver", "types resources env proto client"),
     ("server", "types resources env proto"),
     ("gateway", "types resources env proto server client reserver"),
     ("redis", "types resources env proto server client gateway"),
-    ("dashboard", "types resources env proto server client admin gateway redis"),
+    ("etcd", "types resources env proto etcd-messages keyspace server client gateway"),
+    ("dashboard", "types resources env proto etcd-messages server client admin gateway redis etcd"),
     ("node-base", "types resources env proto server client raft-store shardkv shardctrler cloud-migration"),
     (
         "node-data",
@@ -52,10 +55,10 @@ const PRODUCT: &[(&str, &str)] = &[
     ),
     (
         "node",
-        "types resources env proto server client admin gateway redis dashboard raft-store shardkv shardctrler \
-         cloud-migration dump objstore node-base node-data node-backup node-control",
+        "types resources env proto server client admin gateway redis etcd dashboard raft-store shardkv shardctrler \
+         cloud-migration dump objstore etcd-messages node-base node-data node-backup node-control",
     ),
-    ("cli", "types resources env proto client admin node cloud-migration dump objstore"),
+    ("cli", "types resources env proto etcd-messages client admin node cloud-migration dump objstore"),
 ];
 
 /// The top-level folders that hold crates. Each may use only those after it.
@@ -63,7 +66,8 @@ const FOLDERS: &str =
     "examples tests cli node gateway client raft-store shardkv shardctrler cloud-migration proto common";
 
 /// The pure crates, which must not use clocks, randomness or I/O.
-const PURE: [&str; 6] = ["types", "messages", "shardkv", "shardctrler", "cloud-migration", "dump"];
+const PURE: [&str; 8] =
+    ["types", "messages", "etcd-messages", "keyspace", "shardkv", "shardctrler", "cloud-migration", "dump"];
 /// The deterministic libraries that pure crates may use. An `indexmap` iterates in insertion order,
 /// regardless of what `foldhash` returns.
 const PURE_MAY_USE: &str = "prost bytes serde serde_json thiserror crc32c zstd blake3 md-5 aes-gcm-siv aead-stream \
