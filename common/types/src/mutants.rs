@@ -187,6 +187,14 @@ mutants! {
     /// A forwarded Redis command has no receipt. If its home is silent, the sender closes the client's
     /// connection, and the home may still commit the command.
     ForwardWithoutId = "forward-without-id",
+    /// A key of a keyspace stays attached to its lease after a put without that lease.
+    LeaseKeepsKey = "lease-keeps-key",
+    /// A range at an old revision omits the keys that have been deleted since.
+    OldRangeMissesDeleted = "old-range-misses-deleted",
+    /// A restore or a recovery does not raise the revisions of the keyspaces.
+    RevisionNotRaised = "revision-not-raised",
+    /// An etcd watch stream answers a progress request although one of its watchers is behind.
+    ProgressBeforeEvents = "progress-before-events",
 }
 
 impl Mutant {
