@@ -293,7 +293,7 @@ fn op_result(op: &Op, reply: Reply) -> OpResult {
         (Some(Kind::Increment(_)), _) => OpResult::Incremented(IncrementResult::from_reply(&reply)),
         (_, Code::NoKey) => OpResult::NoKey,
         (None | Some(Kind::Put(_) | Kind::Append(_) | Kind::Delete(_) | Kind::Expire(_)), _)
-        | (Some(Kind::CompareAndSet(_) | Kind::KeepAlive(_) | Kind::Txn(_)), _) => {
+        | (Some(Kind::CompareAndSet(_) | Kind::KeepAlive(_) | Kind::Txn(_) | Kind::Keyspace(_)), _) => {
             OpResult::Written(WriteResult::from(&reply))
         }
     }

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use flotilla_types::cluster_version::THIRD;
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId};
 
 use crate::api::command::{Kind, MoveId, SettledReported, Tick};
@@ -234,7 +235,10 @@ impl ShardKv {
                 is_due.then_some(Kind::Expire(Tick { shard: shard.get(), now_ms }))
             }
             (Action::AwaitRestore { restore }, Outcome::RestorePublished(publish)) => {
-                (publish.restore == *restore).then_some(Kind::PublishRestore(publish))
+                // An older replica cannot decode the field, and an older cluster has no keyspaces.
+                let is_cutover = publish.is_cutover && self.cluster_version() >= THIRD;
+                (publish.restore == *restore)
+                    .then_some(Kind::PublishRestore(PublishRestore { is_cutover, ..publish }))
             }
             (Action::AwaitRestore { restore }, Outcome::RestoreAbandoned(fresh_config)) => {
                 Some(Kind::AbandonRestore(AbandonRestore {

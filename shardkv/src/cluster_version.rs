@@ -17,6 +17,7 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
         Kind::FollowRestore(command) => command.step.as_ref().map_or(FIRST, follow_version),
         Kind::Recovery(command) => command.kind.as_ref().map_or(FIRST, recovery_version),
         Kind::HoldExpiry(hold) if hold.renews => THIRD,
+        Kind::PublishRestore(publish) if publish.is_cutover => THIRD,
         Kind::Reconfigure(_)
         | Kind::InsertShards(_)
         | Kind::Seal(_)
@@ -56,6 +57,7 @@ fn op_version(op: &Op) -> u32 {
     let Some(kind) = &op.kind else { return FIRST };
     match kind {
         OpKind::Txn(txn) => txn_version(txn),
+        OpKind::Keyspace(_) => THIRD,
         OpKind::Get(_)
         | OpKind::Put(_)
         | OpKind::Append(_)

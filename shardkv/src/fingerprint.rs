@@ -6,7 +6,9 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::api::op::{Append, CompareAndSet, Delete, Expected, Expire, Get, Increment, KeepAlive, Kind, Put};
+use crate::api::op::{
+    Append, CompareAndSet, Delete, Expected, Expire, Get, Increment, KeepAlive, KeyspaceOp, Kind, Put,
+};
 use crate::api::txn::Condition;
 use crate::api::{Compare, Op, Txn};
 
@@ -65,6 +67,10 @@ impl Hash {
             }
             Kind::KeepAlive(KeepAlive { key, ttl_ms, expected_version }) => {
                 self.number(16).bytes(key).number(*ttl_ms).number(*expected_version)
+            }
+            // The request determines the effect.
+            Kind::Keyspace(KeyspaceOp { key, request, effect: _ }) => {
+                self.number(21).bytes(key).bytes(request)
             }
             // Only the limits depend on `large_bytes_max`.
             Kind::Txn(Txn {

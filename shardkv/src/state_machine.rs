@@ -322,6 +322,7 @@ impl StateMachine for ShardKv {
     fn query(&self, rows: &dyn Reader, query: Query) -> Result<QueryResult, EngineError> {
         match query {
             Query::Get { shard, key, now_ms, locks } => self.get(rows, shard, &key, now_ms, locks),
+            Query::Keyspace { .. } => Ok(QueryResult::Reply(Reply::refused(Code::Invalid, "no keyspaces"))),
             Query::ReadTxn { part, now_ms } => self.read_txn(rows, &part, now_ms),
             Query::Gets { gets, now_ms, bytes_max } => self.gets(rows, &gets, now_ms, bytes_max),
             Query::BeginTxn(write) => self.begin_attempt(rows, write),

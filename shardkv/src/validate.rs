@@ -149,6 +149,9 @@ pub fn validate_txn(txn: &Txn) -> Result<(), Reply> {
             Some(Kind::KeepAlive(_)) => {
                 return invalid("a transaction cannot contain a keep-alive; send it separately");
             }
+            Some(Kind::Keyspace(_)) => {
+                return invalid("a transaction cannot contain a keyspace request; send it separately");
+            }
             Some(single) => check_op(single)?,
         };
     }

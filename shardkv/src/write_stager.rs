@@ -264,7 +264,9 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             Kind::Increment(increment) => self.increment(increment),
             Kind::Expire(expire) => self.expire(expire),
             Kind::KeepAlive(keep_alive) => self.keep_alive(keep_alive),
-            Kind::Txn(_) => Ok(Reply::refused(Code::Invalid, "transactions cannot be nested")),
+            Kind::Txn(_) | Kind::Keyspace(_) => {
+                Ok(Reply::refused(Code::Invalid, "transactions cannot be nested"))
+            }
         }
     }
 
@@ -465,7 +467,12 @@ fn needs_string(op: &Kind) -> bool {
         Kind::Get(get) => !get.any_type,
         Kind::Append(_) | Kind::Increment(_) => true,
         Kind::CompareAndSet(cas) => matches!(cas.expected, Some(Expected::Value(_))),
-        Kind::Put(_) | Kind::Delete(_) | Kind::Expire(_) | Kind::KeepAlive(_) | Kind::Txn(_) => false,
+        Kind::Put(_)
+        | Kind::Delete(_)
+        | Kind::Expire(_)
+        | Kind::KeepAlive(_)
+        | Kind::Txn(_)
+        | Kind::Keyspace(_) => false,
     }
 }
 

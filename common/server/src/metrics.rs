@@ -92,7 +92,8 @@ impl Operation {
             Kind::CompareAndSet(_) => Self::CompareAndSet,
             Kind::Increment(_) => Self::Increment,
             Kind::Expire(_) | Kind::KeepAlive(_) => Self::Expire,
-            Kind::Txn(_) => Self::Txn,
+            Kind::Keyspace(_) if op.is_read_only() => Self::Get,
+            Kind::Txn(_) | Kind::Keyspace(_) => Self::Txn,
         })
     }
 }

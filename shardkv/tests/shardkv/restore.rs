@@ -18,8 +18,12 @@ use flotilla_types::{ConfigNum, Engine, GroupId, ShardConfig, ShardId, WriteBatc
 use proptest::prelude::*;
 
 pub const RESTORE_ID: u64 = 77;
-pub const PUBLISH: Kind =
-    Kind::PublishRestore(PublishRestore { restore: RESTORE_ID, now_ms: 0, grace_from_ms: 0 });
+pub const PUBLISH: Kind = Kind::PublishRestore(PublishRestore {
+    restore: RESTORE_ID,
+    now_ms: 0,
+    grace_from_ms: 0,
+    is_cutover: false,
+});
 
 /// Returns a cluster whose shards are assigned to its groups round-robin.
 pub fn new_cluster(shards: u32, groups: u64) -> TestCluster {
@@ -155,7 +159,12 @@ fn restore_needs_empty_group_and_serves_only_after_publish() {
     assert_eq!(group.commit(Kind::OpenRestore(other)).code(), Code::Invalid);
     assert_eq!(
         group
-            .commit(Kind::PublishRestore(PublishRestore { restore: 78, now_ms: 0, grace_from_ms: 0 }))
+            .commit(Kind::PublishRestore(PublishRestore {
+                restore: 78,
+                now_ms: 0,
+                grace_from_ms: 0,
+                is_cutover: false
+            }))
             .code(),
         Code::OutDated
     );

@@ -148,6 +148,7 @@ fn key_that_became_due_in_a_short_cutover_can_be_renewed_and_an_expired_one_cann
             restore: RESTORE_ID,
             now_ms,
             grace_from_ms: now_ms,
+            is_cutover: false,
         }));
         pair.standby.next_client = pair.source.next_client;
         for (key, delay_ms, code) in

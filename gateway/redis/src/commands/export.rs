@@ -121,7 +121,7 @@ fn elements(
             };
             add("ZADD", entries.iter().map(scored).collect::<Result<Vec<_>, Stop>>()?, commands);
         }
-        ValueType::String | ValueType::Stream => return Err(corrupt()),
+        ValueType::String | ValueType::Stream | ValueType::Keyspace => return Err(corrupt()),
     }
     Ok((next < count).then_some((0, next as u128)))
 }

@@ -23,7 +23,7 @@ impl Inner {
                 let is_cutover = latest.standby.as_ref().is_some_and(|standby| standby.enable_users);
                 let grace_from_ms = if is_cutover { self.group.command_timestamp().await } else { 0 };
                 let now_ms = latest.ended_ms;
-                Ok(Outcome::RestorePublished(PublishRestore { restore, now_ms, grace_from_ms }))
+                Ok(Outcome::RestorePublished(PublishRestore { restore, now_ms, grace_from_ms, is_cutover }))
             }
             Some((restore::RestoreOutcome::Abandoned, latest)) => {
                 Ok(Outcome::RestoreAbandoned(ConfigNum(latest.fresh_config)))

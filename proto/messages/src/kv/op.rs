@@ -7,8 +7,11 @@ use bytes::Bytes;
 use flotilla_types::keys::is_reserved;
 
 pub use super::generated::compare_and_set::Expected;
+pub use super::generated::keyspace_op::Effect;
 pub use super::generated::op::Kind;
-pub use super::generated::{Append, CompareAndSet, Delete, Expire, Get, Increment, KeepAlive, Op, Put};
+pub use super::generated::{
+    Append, CompareAndSet, Delete, Expire, Get, Increment, KeepAlive, KeyspaceOp, Op, Put,
+};
 use crate::ctrl::access::Permission;
 
 impl Op {
@@ -62,6 +65,7 @@ impl Op {
                     || txn.compares.iter().any(|compare| is_reserved(&compare.key))
                     || txn.ops().any(Self::is_internal)
             }
+            Some(Kind::Keyspace(_)) => true,
             Some(Kind::Get(get)) if get.any_type => true,
             Some(Kind::Put(put)) if put.value_type != 0 || put.frees_space || put.consumes => true,
             _ => self.key().is_some_and(|key| is_reserved(key)),
@@ -80,7 +84,8 @@ impl Kind {
             | Self::CompareAndSet(CompareAndSet { key, .. })
             | Self::Increment(Increment { key, .. })
             | Self::Expire(Expire { key, .. })
-            | Self::KeepAlive(KeepAlive { key, .. }) => Some(key),
+            | Self::KeepAlive(KeepAlive { key, .. })
+            | Self::Keyspace(KeyspaceOp { key, .. }) => Some(key),
             Self::Txn(_) => None,
         }
     }
@@ -104,6 +109,7 @@ impl Kind {
             Self::Increment(_) => "increment",
             Self::Expire(_) => "expire",
             Self::KeepAlive(_) => "keep-alive",
+            Self::Keyspace(_) => "keyspace request",
             Self::Txn(_) => "transaction",
         }
     }
@@ -117,7 +123,7 @@ impl Kind {
             Self::Put(_) | Self::Append(_) | Self::Delete(_) | Self::Expire(_) | Self::KeepAlive(_) => {
                 &[Write]
             }
-            Self::Increment(_) | Self::Txn(_) => &[Read, Write],
+            Self::Increment(_) | Self::Txn(_) | Self::Keyspace(_) => &[Read, Write],
             Self::CompareAndSet(cas) => match cas.expected {
                 // The reply tells whether a guess of the value was right.
                 Some(Expected::Value(_)) => &[Read, Write],
@@ -126,11 +132,13 @@ impl Kind {
         }
     }
 
-    /// Returns whether the operation is a get, or a transaction in which neither branch writes.
+    /// Returns whether the operation is a get, a read of a keyspace, or a transaction in which neither branch
+    /// writes.
     pub fn is_read_only(&self) -> bool {
         match self {
             Self::Get(_) => true,
             Self::Txn(txn) => txn.is_read_only(),
+            Self::Keyspace(op) => op.effect() == Effect::Reads,
             Self::Put(_)
             | Self::Append(_)
             | Self::Delete(_)
@@ -150,6 +158,7 @@ impl Kind {
             Self::Append(_) | Self::Increment(_) => true,
             Self::CompareAndSet(cas) => cas.new.is_some(),
             Self::Txn(txn) => txn.ops().any(Op::adds_data),
+            Self::Keyspace(op) => op.effect() == Effect::Adds,
         }
     }
 
@@ -167,7 +176,8 @@ impl Kind {
             | Self::Delete(_)
             | Self::Append(_)
             | Self::Increment(_)
-            | Self::CompareAndSet(_) => self.adds_data(),
+            | Self::CompareAndSet(_)
+            | Self::Keyspace(_) => self.adds_data(),
         }
     }
 
@@ -180,6 +190,8 @@ impl Kind {
             Self::CompareAndSet(cas) => cas.ttl_ms > 0,
             Self::Increment(increment) => increment.ttl_ms > 0,
             Self::Txn(txn) => txn.ops().filter_map(|op| op.kind.as_ref()).any(Self::has_ttl),
+            // Besides leases, every change leaves history that `Expire` deletes.
+            Self::Keyspace(_) => !self.is_read_only(),
         }
     }
 
@@ -195,6 +207,7 @@ impl Kind {
             | Self::Txn(_) => [b"", b""],
             Self::Put(put) => [&put.value, b""],
             Self::Append(append) => [&append.suffix, b""],
+            Self::Keyspace(op) => [&op.request, b""],
             Self::CompareAndSet(cas) => {
                 let expected: &[u8] = match &cas.expected {
                     Some(Expected::Value(value)) => value,

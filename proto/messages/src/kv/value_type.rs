@@ -1,4 +1,4 @@
-//! The type of a key's value: a string, or one of the Redis collections.
+//! The type of a key's value: a string, one of the Redis collections, or the header of an etcd keyspace.
 
 use super::{Code, Reply, ValueType};
 
@@ -12,10 +12,11 @@ impl ValueType {
             Self::Set => "set",
             Self::SortedSet => "zset",
             Self::Stream => "stream",
+            Self::Keyspace => "keyspace",
         }
     }
 
-    /// Returns whether a row of this type is the metadata row of a collection.
+    /// Returns whether a row of this type is the metadata row of a collection or a keyspace.
     pub fn is_collection(self) -> bool {
         self != Self::String
     }

@@ -220,6 +220,7 @@ impl ShardModel {
             },
             OpKind::KeepAlive(it) => self.keep_alive(&it.key, it.ttl_ms, it.expected_version),
             OpKind::Txn(txn) => self.txn(txn, None),
+            OpKind::Keyspace(_) => panic!("the model has no keyspaces"),
         }
     }
 

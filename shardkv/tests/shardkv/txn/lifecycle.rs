@@ -195,7 +195,7 @@ fn restore_needs_a_group_without_intents_and_knows_no_history() {
     }
     assert!(holds(&mut fixture, 0));
     for kind in
-        [open(2), rows(2), Kind::PublishRestore(PublishRestore { restore: 2, now_ms: 0, grace_from_ms: 0 })]
+        [open(2), rows(2), Kind::PublishRestore(PublishRestore { restore: 2, ..PublishRestore::default() })]
     {
         assert_eq!(fixture.group(1).commit(kind).code(), Code::Ok);
     }
