@@ -74,6 +74,11 @@ pub fn raised_counter(known: u64, now_ms: u64) -> u64 {
     known.saturating_add(COUNTER_STEP + bound % COUNTER_STEP)
 }
 
+/// Returns whether a write counter is so high that it descends from a [`raised_counter`].
+pub fn is_raised_counter(counter: u64) -> bool {
+    counter >= COUNTER_STEP
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
