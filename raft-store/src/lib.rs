@@ -105,6 +105,7 @@ pub use scrub::Scrubber;
 pub use space::{DiskPressure, DiskSpace, SpaceLimits, SpaceReport, TRANSIENT_PRESSURE};
 pub use state::engine::{DataEngine, EngineHints};
 pub use state::export_checkpoint::ExportCheckpoint;
+pub use state::row_watches::RowWatch;
 pub use state::slice::Slice;
 pub use store::{DiskIdentity, LogCompaction, Store, StoreOptions};
 pub use transport::server::RaftServer;

@@ -317,6 +317,12 @@ impl<M: StateMachine> Group<M> {
         self.inner.replica.actions_changed.subscribe()
     }
 
+    /// Starts to watch the row with the engine key `key`. A read that follows this call misses no put or
+    /// deletion that the watch does not report. It does not report range deletions, SSTs and snapshots.
+    pub fn watch_row(&self, key: Vec<u8>) -> crate::RowWatch {
+        self.inner.replica.row_watches.watch(key)
+    }
+
     /// Returns whether this replica considers itself the leader. A partitioned leader may already have been
     /// replaced; use [`Group::confirm_leadership`] to be sure.
     pub fn is_leader(&self) -> bool {

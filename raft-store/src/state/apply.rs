@@ -217,16 +217,18 @@ impl<M: StateMachine> Replica<M> {
         let after = AppliedView { machine: Arc::new(machine), db: before.db, applied };
         // Wait out any write stall now, so that readers are not blocked on the view lock during it.
         db.engine.prepare_write(&batch, &|| self.is_closed());
-        let old = {
+        let (old, watched_rows) = {
             let mut view = self.view.write();
             if !Arc::ptr_eq(&view.db, &db) {
                 return Err(closed_error());
             }
             assert_eq!(view.applied.last, applied_before, "two writers changed the applied state at once");
+            let watched_rows = self.row_watches.written_by(&batch);
             db.engine.write(batch)?;
-            std::mem::replace(&mut *view, after)
+            (std::mem::replace(&mut *view, after), watched_rows)
         };
         drop(old);
+        watched_rows.iter().for_each(|row| row.send_replace(()));
         self.applied_next.send_replace(next_index);
         self.actions_changed.send_if_modified(|()| !has_same_actions);
         self.gc_trigger.send_if_modified(|(_, current)| std::mem::replace(current, gc_epoch) != gc_epoch);

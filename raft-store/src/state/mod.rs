@@ -30,7 +30,7 @@
 //! # Modules
 //!
 //! - [`dir`]: the directory above. [`view`]: the live database and state machine, as readers see them.
-//! - [`apply`]: turns committed entries into write batches.
+//! - [`apply`]: turns committed entries into write batches. [`row_watches`]: wakes those who wait for a row.
 //! - [`state_machine`] adapts a replica to openraft, through [`erased`].
 //! - [`snapshot`] and [`export_checkpoint`]: checkpoints for Raft and for dumps.
 //! - [`engine`]: the interface of the database. [`rocks`] implements it, with [`tuning`],
@@ -52,6 +52,7 @@ pub(crate) mod manual_compaction;
 pub(crate) mod meter;
 pub(crate) mod range_gc;
 pub(crate) mod rocks;
+pub(crate) mod row_watches;
 mod shared_iterator;
 pub(crate) mod shared_resources;
 pub(crate) mod slice;

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use super::dir::{DataDb, ReplicaDir};
 use super::engine::{CachePolicy, closed_error};
+use super::row_watches::RowWatches;
 use super::slice::ApplyPauses;
 use super::snapshot::StoredSnapshot;
 use super::view_lock::ViewLock;
@@ -174,6 +175,7 @@ pub(crate) struct Replica<M: StateMachine> {
     pub applied_next: watch::Sender<u64>,
     /// Changes after a state machine was published whose actions may differ from the previous one's.
     pub actions_changed: watch::Sender<()>,
+    pub row_watches: RowWatches,
     /// Wakes range GC. Holds the number of snapshots installed since the replica was opened, and the
     /// [`StateMachine::gc_epoch`].
     pub gc_trigger: watch::Sender<(u64, u64)>,
@@ -221,6 +223,7 @@ impl<M: StateMachine> Replica<M> {
             snapshot: Mutex::new(snapshot),
             applied_next: watch::Sender::new(next_index),
             actions_changed: watch::Sender::new(()),
+            row_watches: RowWatches::default(),
             gc_trigger: watch::Sender::new((0, gc_epoch)),
             space_freed: watch::Sender::new(0),
             allows_gaps: false,

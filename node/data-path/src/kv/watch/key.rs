@@ -1,8 +1,10 @@
-//! Serves `ShardKvService.PollKey`, by which a gateway learns when to retry its blocked Redis commands.
+//! Serves `ShardKvService.PollKey`, by which a gateway learns when to retry its blocked Redis commands, and
+//! when a keyspace has events.
 //!
 //! The leader reads the key when the poll arrives and after each apply. That needs no change feed, which
 //! would cost a row for every write to the shard. The answer is only a hint, so the reads ignore locks and
-//! need no ReadIndex round.
+//! need no ReadIndex round. A keyspace's header changes only with its row, so its polls sleep through all
+//! other writes.
 //!
 //! The leader also tells the gateways that load a key which node polls it. They forward their writes to it.
 
@@ -14,12 +16,14 @@ use std::time::Duration;
 
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Op, PollKeyRequest, PollKeyResponse, Reply};
-use flotilla_raft_store::Group;
+use flotilla_raft_store::{Group, RaftState, RowWatch};
 use flotilla_resources::memory::Share;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{LockMode, Query, QueryResult};
+use flotilla_types::keys::is_keyspace;
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{GroupId, shard_of_key};
+use flotilla_types::{GroupId, ShardId, shard_of_key};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Watches, too_many_polls};
@@ -33,6 +37,8 @@ use crate::load::counters::Access;
 const PAUSE_UNIT: Duration = Duration::from_micros(50);
 /// Timers have a resolution of one millisecond, so shorter pauses are skipped.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
+/// The least time between two checks of a header's poll whether the group still serves the shard.
+const SERVING_CHECK_PAUSE: Duration = Duration::from_millis(100);
 /// The number of pairs of a key and a node that polls it which the leader remembers.
 const POLLING_NODES_MAX: usize = 64 * 1024;
 /// How often those are removed whose waits are over.
@@ -76,7 +82,46 @@ impl PollingNodes {
     }
 }
 
+/// What tells a poll to read its key again.
+enum Trigger {
+    /// Every apply. `polls` counts the polls of the node that have this trigger.
+    Apply { applies: watch::Receiver<RaftState>, polls: Arc<()> },
+    /// A write of the key's row, or a change after which the replica may no longer serve it.
+    Row { row: RowWatch, role: watch::Receiver<RaftState>, actions: watch::Receiver<()> },
+}
+
+impl Trigger {
+    /// Waits for the trigger after a read of `bytes`. Returns false if the replica has stopped.
+    async fn wait(&mut self, bytes: usize) -> bool {
+        match self {
+            Self::Apply { applies, polls } => {
+                let units = u32::try_from(Arc::strong_count(polls) + bytes / 1024).unwrap_or(u32::MAX);
+                if PAUSE_UNIT * units >= PAUSE_MIN {
+                    sleep(PAUSE_UNIT * units).await;
+                }
+                applies.changed().await.is_ok()
+            }
+            Self::Row { row, role, actions } => tokio::select! {
+                biased;
+                () = row.written() => true,
+                changed = role.changed() => changed.is_ok(),
+                changed = async { sleep(SERVING_CHECK_PAUSE).await; actions.changed().await } => changed.is_ok(),
+            },
+        }
+    }
+}
+
 impl Watches {
+    fn trigger(&self, group: &Group<ShardKv>, shard: ShardId, key: &[u8]) -> Trigger {
+        let (mut applies, mut role, actions) = (group.watch(), group.watch_role(), group.watch_actions());
+        applies.mark_unchanged();
+        role.mark_unchanged();
+        match is_keyspace(key).then(|| group.machine().row_key(shard, key)).flatten() {
+            Some(row_key) => Trigger::Row { row: group.watch_row(row_key), role, actions },
+            None => Trigger::Apply { applies, polls: self.0.key_polls.clone() },
+        }
+    }
+
     /// Sets [`Reply::polling_node`] in the replies to the gets by which a gateway loads keys.
     pub(in crate::kv) fn report_polls(&self, op: &Op, reply: &mut Reply) {
         let (ops, replies) = match &op.kind {
@@ -117,8 +162,7 @@ impl Watches {
         let shard = shard_of_key(&request.key, handler.context.topology.shard_count().max(1));
         let query = Query::Get { shard, key: request.key.clone(), now_ms: 0, locks: LockMode::Ignore };
         // This precedes the first read, so that no apply falls between the two.
-        let mut applies = group.watch();
-        applies.mark_unchanged();
+        let mut trigger = self.trigger(&group, shard, &request.key);
         let (first, mut bytes) = read(&group, &query)?;
         let counters = &handler.context.loads.counters;
         counters.record_work(shard, Access::Read, bytes);
@@ -136,21 +180,13 @@ impl Watches {
         let overloaded = || Reply { retry_after_ms: RETRY_AFTER_MS, ..too_many_polls(gid, "node") };
         let pool = handler.context.env.memory.pool(Share::Polls);
         let _admitted = pool.try_acquire(request.account, REQUEST_BYTES_MIN).map_err(|_| overloaded())?;
-        let polls = Arc::clone(&self.0.key_polls);
         loop {
-            let units = u32::try_from(Arc::strong_count(&polls) + bytes / 1024).unwrap_or(u32::MAX);
-            let next_apply = async {
-                if PAUSE_UNIT * units >= PAUSE_MIN {
-                    sleep(PAUSE_UNIT * units).await;
-                }
-                applies.changed().await
-            };
             let is_woken = tokio::select! {
                 biased;
                 () = handler.context.replicas.shutdown_token().cancelled() => {
                     return Err(wrong_leader(gid, handler.context.replicas.last_leader(gid)));
                 }
-                result = timeout_at(deadline, next_apply) => matches!(result, Ok(Ok(()))),
+                result = timeout_at(deadline, trigger.wait(bytes)) => result == Ok(true),
             };
             let is_last = !is_woken || Instant::now() >= deadline;
             if is_last {

@@ -59,7 +59,7 @@ struct Shared {
     groups: Mutex<BTreeMap<GroupId, Arc<WatchedGroup>>>,
     events: AtomicU64,
     compacted: AtomicU64,
-    /// Each waiting `PollKey` holds a clone, which counts them.
+    /// Each `PollKey` that wakes at every apply holds a clone, which counts them.
     key_polls: Arc<()>,
     polling_nodes: Mutex<key::PollingNodes>,
 }
