@@ -2,6 +2,7 @@
 //!
 //! * A [`Prober`] asks every node for its status without a quorum, and [`health`] diagnoses the result.
 //! * [`users`] manages users, roles and tokens.
+//! * [`keyspaces`] manages the keyspaces of the etcd API.
 //! * [`cutover`] switches from a cluster to its standby.
 //! * [`reset_clock()`] undoes a clock jump.
 //! * [`with_migration_lock`] keeps cloud migrations from starting.
@@ -13,6 +14,7 @@
 
 pub mod cutover;
 pub mod health;
+pub mod keyspaces;
 mod migration_lock;
 mod probe;
 mod reset_clock;
