@@ -50,6 +50,12 @@ impl ShardKv {
         Ok(QueryResult::Reply(self.served_reply(shard, reply)))
     }
 
+    /// Returns the engine key of the row of `key`, or `None` unless the group serves `shard`.
+    pub fn row_key(&self, shard: ShardId, key: &[u8]) -> Option<Vec<u8>> {
+        let is_served = self.refuse_unless_readable(shard).is_none();
+        is_served.then(|| self.state(shard).prefix(shard).key(KeySpace::Data, &[key]))
+    }
+
     /// Returns the row of `key`, even if it has expired.
     pub(crate) fn stored_row(
         &self,
@@ -72,7 +78,7 @@ impl ShardKv {
         Reply { code: Code::NoKey.into(), version, ..Reply::default() }
     }
 
-    fn check_key_shard(&self, shard: ShardId, key: &[u8]) -> Result<(), Reply> {
+    pub(crate) fn check_key_shard(&self, shard: ShardId, key: &[u8]) -> Result<(), Reply> {
         check_key(key)?;
         let actual = shard_of_key(key, self.options.shards);
         if actual == shard {

@@ -6,7 +6,8 @@
 use bytes::Bytes;
 use flotilla_client::shared_watch::Selection;
 
-pub(super) struct RangeIndex(Vec<Node>);
+/// A fixed set of ranges.
+pub struct RangeIndex(Vec<Node>);
 
 struct Node {
     selection: Selection,

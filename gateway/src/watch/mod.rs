@@ -44,6 +44,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
 pub(crate) use self::feed::Feeds;
+pub use self::index::RangeIndex;
 pub(crate) use self::response::Response;
 use self::response::{Cursor, Event};
 use self::subscription::{Subscription, Taken};
