@@ -11,7 +11,7 @@ const MIB: usize = 1024 * 1024;
 /// The part of the memory limit that each replica needs. Its Raft instance and its database take up to half
 /// of this, outside the shares of the budget.
 const MEMORY_BYTES_PER_REPLICA: usize = 4 * MIB;
-/// The open files that a node needs without any replica. Its listeners may take 11/16 of the limit.
+/// The open files that a node needs without any replica. Its listeners may take 73% of the limit.
 const OPEN_FILES_BASE: u64 = 256;
 /// The open files that each replica adds: RocksDB's minimum, and the files of a snapshot transfer.
 const OPEN_FILES_PER_REPLICA: u64 = 24;

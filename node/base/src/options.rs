@@ -41,6 +41,10 @@ pub struct NodeOptions {
     /// The `host:port` at which Redis clients reach this node. `None` derives it from `redis`, in the same
     /// way as `peer_advertise` from `peer_listen`.
     pub redis_advertise: Option<String>,
+    /// The listen address for the etcd API; `None` disables it. Port 0 selects a free port.
+    pub etcd: Option<SocketAddr>,
+    /// The `host:port` at which etcd clients reach this node. `None` derives it like `redis_advertise`.
+    pub etcd_advertise: Option<String>,
     /// The nodes through which this node finds the controller, and on which `flotilla init` creates it, with
     /// their peer addresses.
     pub controllers: Vec<(NodeId, String)>,
@@ -73,6 +77,8 @@ pub struct NodeIdentity {
     pub peer_address: String,
     /// The address that is advertised to Redis clients; empty if the node does not serve them.
     pub redis_address: String,
+    /// The address that is advertised to etcd clients; empty if the node does not serve them.
+    pub etcd_address: String,
     /// See [`NodeOptions::version`].
     pub version: &'static str,
     /// See [`NodeSettings::cluster_versions`].
@@ -326,6 +332,11 @@ impl NodeOptions {
         self.redis_advertise.clone().unwrap_or_else(|| self.default_advertised(redis))
     }
 
+    /// Returns the address to advertise to etcd clients, given the address of their listener.
+    pub fn advertised_for_etcd(&self, etcd: SocketAddr) -> String {
+        self.etcd_advertise.clone().unwrap_or_else(|| self.default_advertised(etcd))
+    }
+
     /// Returns the port of `listener` on the host that is advertised to clients, or `listener` itself if it
     /// has an IP address of its own.
     fn default_advertised(&self, listener: SocketAddr) -> String {
@@ -337,18 +348,21 @@ impl NodeOptions {
         }
     }
 
-    /// Checks that an address for Redis clients is usable, and that the node listens for them.
-    fn validate_redis_address(&self) -> Result<(), OptionsError> {
-        let Some(address) = &self.redis_advertise else { return Ok(()) };
-        check(
-            "redis_advertise",
-            address,
-            self.redis.is_some(),
-            "has no effect without --redis; set that too",
-        )?;
-        let problem = "clients cannot connect to a wildcard address; set --redis-advertise to the HOST:PORT \
-                       at which they reach --redis";
-        check("redis_advertise", address, !is_wildcard_address(address), problem)
+    /// Checks that the addresses for Redis and etcd clients are usable, and that the node listens for them.
+    fn validate_protocol_addresses(&self) -> Result<(), OptionsError> {
+        for (field, flag, listen, advertised) in [
+            ("redis_advertise", "--redis", self.redis, &self.redis_advertise),
+            ("etcd_advertise", "--etcd", self.etcd, &self.etcd_advertise),
+        ] {
+            let Some(address) = advertised else { continue };
+            check(field, address, listen.is_some(), &format!("has no effect without {flag}; set that too"))?;
+            let problem = format!(
+                "clients cannot connect to a wildcard address; set {flag}-advertise to the HOST:PORT at which \
+                 they reach {flag}"
+            );
+            check(field, address, !is_wildcard_address(address), &problem)?;
+        }
+        Ok(())
     }
 
     /// Checks that the peer addresses are usable, and that no client address stands in for one.
@@ -415,7 +429,7 @@ impl NodeOptions {
             check("controllers", address, !is_wildcard_address(address), problem)?;
         }
         self.validate_peer_addresses()?;
-        self.validate_redis_address()?;
+        self.validate_protocol_addresses()?;
         self.settings.validate()
     }
 }

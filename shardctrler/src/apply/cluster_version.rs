@@ -100,6 +100,7 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
         Kind::Move(_) => SECOND,
         Kind::MoveMany(request) if request.moves.iter().any(|it| it.release) => SECOND,
         Kind::ChangeReplicas(request) if request.cause() == ChangeCause::Space => SECOND,
+        Kind::Register(request) if !request.etcd_address.is_empty() => THIRD,
         Kind::Bootstrap(_)
         | Kind::Register(_)
         | Kind::Join(_)
@@ -185,6 +186,7 @@ fn recovery_version(step: &Step) -> u32 {
 fn access_version(change: &Change) -> u32 {
     match change {
         Change::ImportRules(rules) if rules.needs_third_version() => THIRD,
+        Change::AddRole(role) | Change::Grant(role) | Change::Revoke(role) if role.names_keyspace() => THIRD,
         Change::AddUser(_)
         | Change::DeleteUser(_)
         | Change::EnableUser(_)

@@ -39,6 +39,7 @@ pub(crate) fn register(batch: &mut CtrlerWriteBatch<'_, '_, '_>, request: &Regis
         address: request.address.clone(),
         peer_address: request.peer_address.clone(),
         redis_address: request.redis_address.clone(),
+        etcd_address: request.etcd_address.clone(),
         zone: request.zone.clone(),
         disk: request.disk,
         cluster_version_max: request.cluster_version_max,
@@ -186,6 +187,9 @@ fn check(state: &ShardCtrler, request: &Register) -> Result<(), Refusal> {
     })?;
     if !request.redis_address.is_empty() {
         check_address("redis_address", &request.redis_address, "--redis-advertise")?;
+    }
+    if !request.etcd_address.is_empty() {
+        check_address("etcd_address", &request.etcd_address, "--etcd-advertise")?;
     }
     ensure(request.zone.len() <= ZONE_BYTES_MAX, || {
         format!("zone: length is {} bytes, the limit is {ZONE_BYTES_MAX}; shorten it", request.zone.len())

@@ -262,6 +262,7 @@ fn register(args: &mut ArgumentConsumer<'_>) -> Result<Register, Box<dyn Error>>
         address: keyword_arg(args, "address", format!("10.0.0.{node}:7100"))?,
         peer_address: keyword_arg(args, "peer", format!("10.0.0.{node}:7400"))?,
         redis_address: keyword_arg(args, "redis", String::new())?,
+        etcd_address: String::new(),
         zone: keyword_arg(args, "zone", String::new())?,
         cluster_version_min: 1,
         cluster_version_max: keyword_arg(args, "version", 1)?,

@@ -13,6 +13,7 @@ use flotilla_node_data::BACKOFF;
 use flotilla_node_data::NodeContext;
 use flotilla_proto::ctrl_v1::{Code, NodeRecord, Register, Registry};
 use flotilla_proto::identity::is_other_bootstrap;
+use flotilla_types::cluster_version::THIRD;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
@@ -34,32 +35,42 @@ pub fn mark_if_unregistered(context: &NodeContext) {
 /// Returns [`NodeError::RegistrationRefused`] if the controller rejects the node permanently.
 pub async fn keep_registered(context: &NodeContext) -> Result<(), NodeError> {
     let NodeContext { identity, controller, topology, env, .. } = context;
-    let register = Register {
+    let mut register = Register {
         cluster: identity.cluster.to_string(),
         node: identity.node.get(),
         disk: identity.disk.get(),
         address: identity.address.clone(),
         peer_address: identity.peer_address.clone(),
         redis_address: identity.redis_address.clone(),
+        etcd_address: String::new(),
         zone: context.options.zone.clone(),
         cluster_version_min: identity.cluster_versions.min,
         cluster_version_max: identity.cluster_versions.max,
+    };
+    // The registry has no such field before cluster version 3.
+    let etcd_address = |cached: &TopologySnapshot| {
+        if cached.config.cluster_version >= THIRD { identity.etcd_address.as_str() } else { "" }
     };
     let mut topology_rx = topology.watch();
     let mut backoff = BACKOFF;
     let mut first_refusal = None;
     let mut logged = None;
     loop {
+        register.etcd_address = etcd_address(&topology.current()).to_owned();
         match controller.register(&register).await {
             Ok(response) if response.code() == Code::Ok => {
                 info!(node = register.node, revision = response.revision, "node registered");
                 topology.set_waiting_reason(None);
                 let superseded =
                     |cached: &TopologySnapshot| is_superseded(&cached.registry, &register, response.revision);
-                if topology_rx.wait_for(superseded).await.is_err() {
+                let is_outdated = |cached: &TopologySnapshot| etcd_address(cached) != register.etcd_address;
+                if topology_rx.wait_for(|cached| superseded(cached) || is_outdated(cached)).await.is_err() {
                     return Ok(());
                 }
                 first_refusal = None;
+                if is_outdated(&topology.current()) {
+                    continue;
+                }
                 warn!(
                     node = register.node,
                     "the registry no longer has this node's record; registering again"
@@ -113,11 +124,16 @@ pub async fn keep_registered(context: &NodeContext) -> Result<(), NodeError> {
 /// Returns whether a registry newer than `revision` lacks what this node has registered.
 fn is_superseded(registry: &Registry, own: &Register, revision: u64) -> bool {
     let record = registry.node(own.node);
-    let is_own = |it: &NodeRecord| is_recorded(it, own) && it.cluster_version_max == own.cluster_version_max;
+    let is_own = |it: &NodeRecord| {
+        is_recorded(it, own)
+            && it.cluster_version_max == own.cluster_version_max
+            && it.etcd_address == own.etcd_address
+    };
     registry.revision > revision && !record.is_some_and(is_own)
 }
 
-/// Returns whether `record` has the disk id and all addresses of `request`.
+/// Returns whether `record` has the disk id and the addresses of `request`. The etcd address does not count,
+/// because a running node adds it when the cluster reaches version 3.
 pub fn is_recorded(record: &NodeRecord, request: &Register) -> bool {
     record.disk == request.disk
         && record.addresses() == [&request.address, &request.peer_address]

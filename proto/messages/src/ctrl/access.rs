@@ -1,7 +1,7 @@
 //! Access control: users, roles, token hashes and revoked certificates, and the commands that change them.
 //!
 //! A user proves who it is with a token or a client certificate. It has roles, and a role grants permissions
-//! on key prefixes. Whatever no role grants is denied. [`ROOT`] is built in and is not stored.
+//! on key prefixes or on a keyspace. Whatever no role grants is denied. [`ROOT`] is built in and not stored.
 //!
 //! A token is 256 random bits that the admin's client generates. Only its hash ([`hash_token`]) is sent to
 //! the controller, so no log, snapshot or backup holds a secret. With that much entropy, a fast hash without
@@ -100,6 +100,7 @@ impl AccessRules {
             || self.dropped_cutoff_ms != 0
             || self.unrecorded_until_ms != 0
             || self.origin != 0
+            || self.roles.iter().any(Role::names_keyspace)
     }
 
     /// Returns what a backup stores of these rules, if anything. `is_enforced` says that the cluster is
@@ -169,16 +170,32 @@ impl User {
     }
 }
 
+impl Role {
+    /// Returns whether a grant names a keyspace, which needs cluster version 3.
+    pub fn names_keyspace(&self) -> bool {
+        self.grants.iter().any(|grant| !grant.keyspace.is_empty())
+    }
+}
+
 impl Grant {
     /// Returns a grant of `permission` on the keys of database 0 that start with `prefix`.
     pub fn new(permission: Permission, prefix: impl Into<Vec<u8>>) -> Self {
-        Self { permission: permission.into(), prefix: prefix.into(), database: 0 }
+        Self { permission: permission.into(), prefix: prefix.into(), ..Self::default() }
+    }
+
+    /// Returns a grant of `permission`, which must be [one for keyspaces](Permission::is_for_keyspace), on
+    /// the keyspace `name`.
+    pub fn on_keyspace(permission: Permission, name: impl Into<String>) -> Self {
+        Self { permission: permission.into(), keyspace: name.into(), ..Self::default() }
     }
 
     /// Returns whether this grant allows all that `other` does.
     fn covers(&self, other: &Self) -> bool {
+        let is_implied =
+            (self.permission(), other.permission()) == (Permission::WriteKeyspace, Permission::ReadKeyspace);
         self.permission() == Permission::Admin
-            || (self.permission == other.permission
+            || ((self.permission == other.permission || is_implied)
+                && self.keyspace == other.keyspace
                 && self.database == other.database
                 && other.prefix.starts_with(&self.prefix))
     }
@@ -200,7 +217,14 @@ impl Permission {
             Self::Write => "write",
             Self::Admin => "admin",
             Self::Script => "script",
+            Self::ReadKeyspace => "read keyspace",
+            Self::WriteKeyspace => "read and write keyspace",
         }
+    }
+
+    /// Returns whether the permission applies to a keyspace.
+    pub fn is_for_keyspace(self) -> bool {
+        matches!(self, Self::ReadKeyspace | Self::WriteKeyspace)
     }
 }
 
@@ -306,6 +330,9 @@ impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.permission(), &self.prefix[..]) {
             (permission @ (Permission::Admin | Permission::Script), []) => f.write_str(permission.name()),
+            (permission, _) if permission.is_for_keyspace() => {
+                write!(f, "{} {}", permission.name(), self.keyspace.escape_default())
+            }
             (permission, []) => write!(f, "{} all keys", permission.name()),
             (permission, prefix) => write!(f, "{} \"{}\"", permission.name(), prefix.escape_ascii()),
         }?;
@@ -323,7 +350,7 @@ impl fmt::Display for Change {
         }
         let serial = |serial: &str| normalize_serial(serial).unwrap_or_else(|| "(invalid)".to_owned());
         let grants = |role: &Role| {
-            let is_short = |grant: &&Grant| grant.prefix.len() <= PREFIX_BYTES_MAX;
+            let is_short = |grant: &&Grant| grant.prefix.len() + grant.keyspace.len() <= PREFIX_BYTES_MAX;
             let grants = role.grants.iter().take(ROLE_GRANTS_MAX).filter(is_short);
             grants.map(Grant::to_string).collect::<Vec<_>>().join(", ")
         };

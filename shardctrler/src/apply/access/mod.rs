@@ -7,7 +7,7 @@ mod cutoffs;
 mod import;
 
 use flotilla_types::cluster_version::THIRD;
-use flotilla_types::keys::{DATABASES, RESERVED_MESSAGE, is_reserved};
+use flotilla_types::keys::{DATABASES, RESERVED_MESSAGE, check_keyspace_name, is_reserved};
 use prost::Message;
 
 use crate::api::access::{
@@ -208,7 +208,19 @@ fn add_role(rules: &mut AccessRules, new: &Role) -> Result<(), Refusal> {
 }
 
 fn check_grant(grant: &Grant) -> Result<(), Refusal> {
-    ensure(grant.permission() != Permission::Unspecified, || {
+    if !grant.keyspace.is_empty() {
+        ensure(
+            grant.permission().is_for_keyspace() && grant.prefix.is_empty() && grant.database == 0,
+            || {
+                "a grant on a keyspace covers all of it; use READ_KEYSPACE or WRITE_KEYSPACE, without a prefix or \
+             a database"
+                .into()
+            },
+        )?;
+        return check_keyspace_name(&grant.keyspace).map_err(Refusal::invalid);
+    }
+    // Stored logs may hold this refusal for the numbers that keyspace permissions have now.
+    ensure(grant.permission() != Permission::Unspecified && !grant.permission().is_for_keyspace(), || {
         format!("permission {} is unknown; use read, write, script or admin", grant.permission)
     })?;
     ensure(grant.permission() != Permission::Admin || grant.prefix.is_empty(), || {
@@ -235,8 +247,14 @@ fn check_grant(grant: &Grant) -> Result<(), Refusal> {
 fn add_grants(role: &mut Role, grants: &[Grant]) -> Result<(), Refusal> {
     grants.iter().try_for_each(check_grant)?;
     role.grants.extend_from_slice(grants);
-    role.grants
-        .sort_by(|a, b| (a.database, &a.prefix, a.permission).cmp(&(b.database, &b.prefix, b.permission)));
+    role.grants.sort_by(|a, b| {
+        (&a.keyspace, a.database, &a.prefix, a.permission).cmp(&(
+            &b.keyspace,
+            b.database,
+            &b.prefix,
+            b.permission,
+        ))
+    });
     role.grants.dedup();
     let advice = "use shorter prefixes or another role";
     at_most(role.grants.len(), ROLE_GRANTS_MAX, &format!("grants of role {}", role.name), advice)
@@ -259,6 +277,18 @@ fn parse_serial(serial: &str) -> Result<String, Refusal> {
     })
 }
 
+/// Checks that `user` has at most one keyspace, because an etcd client has no way to choose one.
+fn check_one_keyspace(rules: &AccessRules, user: &User) -> Result<(), Refusal> {
+    let mut names = rules.grants(user).map(|grant| &grant.keyspace).filter(|name| !name.is_empty());
+    let Some(first) = names.next() else { return Ok(()) };
+    let Some(second) = names.find(|name| *name != first) else { return Ok(()) };
+    Err(Refusal::refused(format!(
+        "user {} would have the keyspaces {first} and {second}, but an etcd client reaches only one; revoke \
+         the earlier grant first, or add another user",
+        user.name
+    )))
+}
+
 /// Checks the limits on the rules as a whole.
 fn check_limits(rules: &AccessRules) -> Result<(), Refusal> {
     at_most(rules.users.len(), USERS_MAX, "users", "delete unused ones")?;
@@ -270,7 +300,8 @@ fn check_limits(rules: &AccessRules) -> Result<(), Refusal> {
     // A user counts as if it had the longest state, so that enabling one cannot exceed the limit.
     let users = rules.users.iter().map(|user| user.encoded_len() + if user.state == 0 { 2 } else { 0 });
     let bytes = users.chain(rules.roles.iter().map(Role::encoded_len)).sum();
-    at_most(bytes, RULES_BYTES_MAX, "bytes of users and roles", "delete unused ones")
+    at_most(bytes, RULES_BYTES_MAX, "bytes of users and roles", "delete unused ones")?;
+    rules.users.iter().try_for_each(|user| check_one_keyspace(rules, user))
 }
 
 /// Returns rules from a backup or a recovery plan in canonical form, with revision 0 and no origin. They
