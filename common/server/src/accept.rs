@@ -11,6 +11,7 @@
 //!   Between two requests it may be idle for longer, unless it is not evictable and the port is crowded.
 //!   On the Redis port the handshake is the first byte. It has no timeout, because clients open the
 //!   connections of a pool long before they use them.
+//!   A connection to the etcd port follows the rules of the gRPC or the HTTP port, by its first bytes.
 //! * At the limit, the [`Acceptor`] evicts the oldest connection that has not completed its handshake. If
 //!   there is none, it refuses the new connection. Idle sockets therefore cannot lock clients out. A
 //!   connection with a watch is never evicted.
@@ -117,6 +118,10 @@ const REDIS_LIMITS: ConnectionLimits = ConnectionLimits {
     resource: ResourceKind::RedisConnections,
     ..GRPC_LIMITS
 };
+/// The limits of the etcd port.
+const ETCD_LIMITS: ConnectionLimits = ConnectionLimits { fd_limit_divisor: 24, ..GRPC_LIMITS };
+/// The start of the HTTP/2 preface. No method of HTTP/1.1 starts like it.
+const HTTP2_START: [u8; 3] = *b"PRI";
 
 impl ConnectionLimits {
     // Reads the file descriptor limit on every call, because an operator may change it at run time.
@@ -171,6 +176,7 @@ impl Acceptor {
             Port::Peer => PEER_LIMITS,
             Port::Http => HTTP_LIMITS,
             Port::Redis => REDIS_LIMITS,
+            Port::Etcd => ETCD_LIMITS,
         };
         limits.connections = limits.connections.min(quota.connections_max());
         Self {
@@ -226,9 +232,10 @@ impl Acceptor {
         };
         self.tls_handshakes.spawn(async move {
             let handshake = timeout(limits.handshake_timeout, Box::pin(tls::accept(tls, port, stream)));
-            let (stream, certificate) = permit.evicted.run_until_cancelled(handshake).await?.ok()??;
+            let tls::Secured { stream, certificate, is_http2 } =
+                permit.evicted.run_until_cancelled(handshake).await?.ok()??;
             let connection = Connection::new(stream, local_address, permit, limits);
-            Some(Connection { certificate, expects_plaintext: false, ..connection })
+            Some(Connection { certificate, is_http2, expects_plaintext: false, ..connection })
         });
         None
     }
@@ -249,7 +256,7 @@ impl Acceptor {
         let is_http = self.limits.resource == ResourceKind::HttpConnections;
         let answer = async move {
             let mut stream: Box<dyn Socket> = match tls {
-                Some(tls) => tls::accept(tls, port, stream).await?.0,
+                Some(tls) => tls::accept(tls, port, stream).await?.stream,
                 None => Box::new(stream),
             };
             let reply = if is_http && is_liveness_probe(&mut stream).await { ALIVE } else { refusal };
@@ -413,13 +420,17 @@ pub struct Connection {
     local_address: Option<SocketAddr>,
     /// The certificate that the client presented in the TLS handshake.
     certificate: Option<Certificate>,
+    /// Whether the TLS handshake has selected HTTP/2.
+    is_http2: bool,
+    /// What [`Self::detect_http2`] has read, which the next read returns.
+    unread: Vec<u8>,
     /// Whether the port has no TLS and nothing has been read yet.
     expects_plaintext: bool,
     permit: Arc<ConnectionPermit>,
     evicted: Pin<Box<WaitForCancellationFutureOwned>>,
     /// `None` once the handshake is complete.
     handshake: Option<Handshake>,
-    /// Set only on the HTTP port.
+    /// Set only if the connection uses HTTP/1.1.
     pub(crate) handling: Option<Arc<Handling>>,
 }
 
@@ -433,6 +444,15 @@ struct Handshake {
 }
 
 impl Handshake {
+    fn new(limits: ConnectionLimits) -> Self {
+        Self {
+            bytes: limits.handshake_bytes,
+            timeout: (limits.timed != Timed::Nothing).then(|| Box::pin(sleep(limits.handshake_timeout))),
+            progress: (limits.timed == Timed::Progress).then(ProgressTracker::default),
+            limits,
+        }
+    }
+
     /// Returns whether the timeout has expired. It starts again if an HTTP connection is not stalled.
     fn has_expired(
         &mut self,
@@ -468,22 +488,35 @@ impl Connection {
         limits: ConnectionLimits,
     ) -> Self {
         let evicted = Box::pin(permit.evicted.clone().cancelled_owned());
-        let handshake = Some(Handshake {
-            bytes: limits.handshake_bytes,
-            timeout: (limits.timed != Timed::Nothing).then(|| Box::pin(sleep(limits.handshake_timeout))),
-            progress: (limits.timed == Timed::Progress).then(ProgressTracker::default),
-            limits,
-        });
+        let handshake = Some(Handshake::new(limits));
         Self {
             stream,
             local_address,
             certificate: None,
+            is_http2: false,
+            unread: Vec::new(),
             expects_plaintext: true,
             permit,
             evicted,
             handshake,
             handling: None,
         }
+    }
+
+    /// Returns whether a new connection uses HTTP/2. If not, it gets the timeouts of the HTTP port.
+    pub(crate) async fn detect_http2(&mut self) -> io::Result<bool> {
+        // Over TLS, a client may wait for the server's settings before it sends anything.
+        if self.is_http2 {
+            return Ok(true);
+        }
+        let mut start = [0; HTTP2_START.len()];
+        self.read_exact(&mut start).await?;
+        self.unread = start.to_vec();
+        if let Some(handshake) = self.handshake.as_mut().filter(|_| start != HTTP2_START) {
+            let ConnectionLimits { connections, fd_limit_divisor, .. } = handshake.limits;
+            *handshake = Handshake::new(ConnectionLimits { connections, fd_limit_divisor, ..HTTP_LIMITS });
+        }
+        Ok(start == HTTP2_START)
     }
 
     /// Returns the connection's share of the node's memory and CPU.
@@ -552,6 +585,11 @@ impl AsyncRead for Connection {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        if !this.unread.is_empty() {
+            let bytes = this.unread.len().min(buffer.remaining());
+            buffer.put_slice(this.unread.drain(..bytes).as_slice());
+            return Poll::Ready(Ok(()));
+        }
         let before = buffer.filled().len();
         let polled = Pin::new(this.check_handshake(cx)?).poll_read(cx, buffer);
         if polled.is_ready() && std::mem::take(&mut this.expects_plaintext) {

@@ -9,6 +9,7 @@
 //! | gRPC | with `GOAWAY`, if it has called the gateway or the health service | use other services |
 //! | HTTP | after one response | are served like everyone else |
 //! | Redis | before its first command | have no use for it |
+//! | etcd | like gRPC or HTTP, and then ends its watches and other open streams | have no use for it |
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
 //! The server on a node's gRPC ports: hyper's HTTP/2, and the limits on each connection's calls.
+//!
+//! The etcd port also takes HTTP/1.1, and passes such connections to [`crate::http_server`].
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -24,6 +26,7 @@ use http_body::Frame;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpListener;
 use tokio::sync::SetOnce;
 use tokio::time::{sleep, timeout};
@@ -35,8 +38,9 @@ use tonic::body::Body;
 use crate::accept::{Acceptor, Connection, ConnectionInfo};
 use crate::coalesce::CoalescingSocket;
 use crate::quota::{ClientQuota, Footprint, NodeQuota};
+use crate::redis_listener::KEEPALIVE_IDLE;
 use crate::short_calls::{CallExecutor, is_short_method};
-use crate::{Port, grpc_timeout, gzip, request_memory};
+use crate::{Port, grpc_timeout, gzip, http_server, request_memory};
 
 /// The maximum number of concurrent calls on one connection; further calls wait. Two nodes keep a few streams
 /// open for each group that both host, and a cluster has at most 1024 groups.
@@ -68,7 +72,18 @@ pub async fn bind(
     let fail = |source| NetworkError::Listen { address, source };
     let socket = TcpListener::bind(address).await.map_err(fail)?;
     let address = socket.local_addr().map_err(fail)?;
+    if port == Port::Etcd {
+        // Nothing else ends a quiet watch over HTTP/1.1 whose client has vanished.
+        SockRef::from(&socket)
+            .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE))
+            .map_err(fail)?;
+    }
     Ok(Box::new(TcpGrpcListener { socket, address, tls: env.tls.clone(), quota, port }))
+}
+
+/// Returns whether the request with `headers` is a gRPC call.
+pub fn is_grpc(headers: &http::HeaderMap) -> bool {
+    headers.get(http::header::CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// The extension of a request that arrived over a simulated network, where nodes have no certificates.
@@ -160,12 +175,18 @@ fn http2_builder(executor: CallExecutor, port: Port, limit_bytes: usize) -> http
 /// Serves one connection until it ends. If `stop` is cancelled or the [fence](crate::fence) demands it, the
 /// client gets a `GOAWAY`, and its open calls go on.
 async fn serve_connection(
-    connection: Connection,
+    mut connection: Connection,
     port: Port,
     limit_bytes: usize,
     routes: Routes,
     stop: CancellationToken,
 ) {
+    if port == Port::Etcd {
+        let Some(Ok(is_http2)) = stop.run_until_cancelled(connection.detect_http2()).await else { return };
+        if !is_http2 {
+            return Box::pin(http_server::serve_connection(connection, port, routes, stop)).await;
+        }
+    }
     let info = connection.info();
     let remote = if port == Port::Peer {
         info.quota.set_peer();
@@ -214,7 +235,7 @@ struct ConnectionCalls {
     reporter: Arc<ProgressReporter>,
     routes: Routes,
     executor: CallExecutor,
-    /// Set by the first call to one of [`GATEWAY_PATHS`].
+    /// Set by the first call to one of [`GATEWAY_PATHS`], or to the etcd port.
     gateway_called: SetOnce<()>,
 }
 
@@ -227,9 +248,10 @@ impl ConnectionCalls {
         let time_max = grpc_timeout::of(request.headers());
         let (response, footprint) = self.start(request);
         let quota = self.info.quota.clone();
+        let port = self.port;
         async move {
             let Ok(response) = match time_max {
-                Some(time_max) => timeout(time_max, response).await.unwrap_or_else(|_| Ok(timed_out())),
+                Some(time_max) => timeout(time_max, response).await.unwrap_or_else(|_| Ok(timed_out(port))),
                 None => response.await,
             };
             Ok(response.map(|body| TrackedBody { body, quota, footprint }))
@@ -240,7 +262,10 @@ impl ConnectionCalls {
     fn start(&self, mut request: Request<Body>) -> (ResponseFuture, Option<Arc<Footprint>>) {
         let quota = &self.info.quota;
         let path = request.uri().path();
-        if !self.gateway_called.initialized() && GATEWAY_PATHS.iter().any(|it| path.starts_with(it)) {
+        let is_etcd = self.port == Port::Etcd;
+        if !self.gateway_called.initialized()
+            && (is_etcd || GATEWAY_PATHS.iter().any(|it| path.starts_with(it)))
+        {
             let _ = self.gateway_called.set(());
         }
         self.reporter.identify_client(request.headers());
@@ -257,7 +282,7 @@ impl ConnectionCalls {
         self.info.add_to(request.extensions_mut());
         // Other nodes bound what they send, and Raft must not wait for the memory of clients.
         let footprint = (self.port != Port::Peer).then(|| quota.footprint());
-        if let Some(footprint) = &footprint {
+        if let Some(footprint) = footprint.as_ref().filter(|_| !is_etcd || is_grpc(request.headers())) {
             request = gzip::decompress(request, quota, footprint);
             request = request_memory::meter(request, quota.clone(), footprint.clone());
         }
@@ -265,8 +290,11 @@ impl ConnectionCalls {
     }
 }
 
-/// Returns the response to a call whose `grpc-timeout` has passed. tonic's clients know it by this form.
-fn timed_out() -> Response<Body> {
+/// Returns the response to a call whose `grpc-timeout` has passed, in the form that the port's clients know.
+fn timed_out(port: Port) -> Response<Body> {
+    if port == Port::Etcd {
+        return Status::deadline_exceeded("context deadline exceeded").into_http();
+    }
     Status::cancelled(tonic::TimeoutExpired(()).to_string()).into_http()
 }
 

@@ -3,16 +3,19 @@
 //! It does not offer HTTP/2. A connection therefore carries one request at a time, and the limits on
 //! connections also bound the requests in flight and their headers.
 
-use std::pin::pin;
-use std::sync::Arc;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotilla_env::net::Routes;
 use flotilla_env::tls::Tls;
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use http::HeaderValue;
 use http::header::CONNECTION;
+use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
@@ -22,6 +25,8 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use tonic::body::Body;
 
 use crate::Port;
@@ -87,7 +92,7 @@ impl ProgressTracker {
 /// has its own time limit, and may need long to move a large value between nodes.
 #[derive(Default)]
 pub(crate) struct Handling {
-    /// A request holds a clone until its response begins.
+    /// A request holds a clone until its response begins, and so does a [`QuietBody`] while it waits.
     handlers: Arc<()>,
     /// A request holds a clone until its body has been read or dropped.
     bodies: Arc<()>,
@@ -118,12 +123,48 @@ pub fn serve(
         let mut connections = JoinSet::new();
         while let Some(Ok(connection)) = acceptor.next().await {
             while connections.try_join_next().is_some() {}
-            connections.spawn(serve_connection(connection, routes.clone()));
+            connections.spawn(serve_connection(
+                connection,
+                Port::Http,
+                routes.clone(),
+                CancellationToken::new(),
+            ));
         }
     })
 }
 
-async fn serve_connection(mut connection: Connection, routes: Routes) {
+/// The body of a response on the etcd port. A watch there may have nothing to send for days, so waiting for
+/// the next frame counts as waiting for the handler.
+struct QuietBody {
+    body: Body,
+    handlers: Weak<()>,
+    _waiting: Option<Arc<()>>,
+}
+
+impl http_body::Body for QuietBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = self.get_mut();
+        let polled = Pin::new(&mut this.body).poll_frame(cx);
+        this._waiting = this.handlers.upgrade().filter(|_| polled.is_pending());
+        polled
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// Serves one connection until it ends. If `stop` is cancelled or the [fence](crate::fence) demands it, the
+/// connection is closed after the response in progress.
+pub(crate) async fn serve_connection(
+    mut connection: Connection,
+    port: Port,
+    routes: Routes,
+    stop: CancellationToken,
+) {
     let info = connection.info();
     let quota = connection.quota().clone();
     let requested = Arc::new(Notify::new());
@@ -150,6 +191,10 @@ async fn serve_connection(mut connection: Connection, routes: Routes) {
         let request = request.map(|body| Body::new(body.map_err(hold)));
         let quota = quota.clone();
         routes.serve(request).map_ok(move |mut response| {
+            if port == Port::Etcd {
+                let handlers = Arc::downgrade(&handler);
+                response = response.map(|body| Body::new(QuietBody { body, handlers, _waiting: None }));
+            }
             drop(handler);
             if quota.fence().age().is_some() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -166,7 +211,7 @@ async fn serve_connection(mut connection: Connection, routes: Routes) {
         tokio::select! {
             biased;
             result = &mut serving => result,
-            () = fenced => {
+            _ = stop.run_until_cancelled(fenced) => {
                 serving.as_mut().graceful_shutdown();
                 serving.await
             }
@@ -181,7 +226,7 @@ async fn serve_connection(mut connection: Connection, routes: Routes) {
         drop(connection.shutdown().await);
         tokio::io::copy(&mut (&mut connection).take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
     };
-    drop(tokio::time::timeout(LINGER_TIMEOUT, linger).await);
+    drop(stop.run_until_cancelled(tokio::time::timeout(LINGER_TIMEOUT, linger)).await);
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! ```text
 //!   accept, owner, tls                           connection limits, handshakes, one quota per connection
 //!        |
-//!   grpc_server, http_server, redis_listener     one for each protocol
+//!   grpc_server, http_server, redis_listener     one for each protocol; the etcd port uses the first two
 //!        |
 //!      auth                                      who is the caller, and may it make this call?
 //!        |
@@ -39,4 +39,6 @@ pub enum Port {
     Http,
     /// The Redis port.
     Redis,
+    /// The etcd port, which serves gRPC and HTTP/1.1.
+    Etcd,
 }

@@ -21,7 +21,7 @@ use crate::quota::NodeQuota;
 
 /// The idle time after which TCP checks that the client still exists, as with Redis's `tcp-keepalive`. The
 /// protocol has no keep-alive of its own.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(300);
+pub(crate) const KEEPALIVE_IDLE: Duration = Duration::from_secs(300);
 
 /// A bound Redis port.
 pub struct RedisListener {

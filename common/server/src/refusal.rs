@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::io;
 
 use flotilla_env::tls::Socket;
-use http::header::{CONNECTION, CONTENT_TYPE};
+use http::header::CONNECTION;
 use http::{HeaderValue, Request, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -33,8 +33,7 @@ pub(crate) async fn answer_http(
 ) {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-        let content_type = request.headers().get(CONTENT_TYPE);
-        let response = if content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
+        let response = if crate::grpc_server::is_grpc(request.headers()) {
             status.clone().into_http::<Body>()
         } else {
             response.clone().map(Body::new)

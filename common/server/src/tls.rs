@@ -20,13 +20,17 @@ const HANDSHAKE_RECORD: u8 = 0x16;
 /// The read buffer of a Redis connection. Applications keep many idle ones, and larger reads bypass it.
 const REDIS_READ_BUFFER_BYTES: usize = 512;
 
-/// Performs the handshake on a new connection, and returns the connection and the client's certificate. If it
-/// fails, it tells the client and the log why, and returns `None`. The caller must limit the time.
-pub(crate) async fn accept(
-    tls: Tls,
-    port: Port,
-    socket: TcpStream,
-) -> Option<(Box<dyn Socket>, Option<Certificate>)> {
+/// A connection whose handshake has succeeded.
+pub(crate) struct Secured {
+    pub stream: Box<dyn Socket>,
+    pub certificate: Option<Certificate>,
+    /// Whether ALPN has selected HTTP/2.
+    pub is_http2: bool,
+}
+
+/// Performs the handshake on a new connection. If it fails, it tells the client and the log why, and returns
+/// `None`. The caller must limit the time.
+pub(crate) async fn accept(tls: Tls, port: Port, socket: TcpStream) -> Option<Secured> {
     let remote = socket.peer_addr().ok()?.to_string();
     let mut first = [0];
     // A connection that closes without a byte is the health check of a load balancer.
@@ -36,26 +40,34 @@ pub(crate) async fn accept(
         return None;
     }
     if first != [HANDSHAKE_RECORD] {
-        let reason = "the server requires TLS, but the client sent plaintext; connect with the cluster's CA \
-                      certificate (--ca-cert, or https:// for HTTP), and start every node with --certs-dir";
-        refuse(Box::new(socket), HttpVersion::Detect, reason.to_owned(), &remote).await;
+        let advice = match port {
+            Port::Etcd => "(https:// and --cacert)",
+            _ => "(--ca-cert, or https:// for HTTP), and start every node with --certs-dir",
+        };
+        let reason = format!(
+            "the server requires TLS, but the client sent plaintext; connect with the cluster's CA \
+             certificate {advice}"
+        );
+        refuse(Box::new(socket), HttpVersion::Detect, reason, &remote).await;
         return None;
     }
     let socket = match port {
         Port::Redis => BufReader::with_capacity(REDIS_READ_BUFFER_BYTES, socket),
         _ => buffered(socket),
     };
-    let protocol = match port {
-        Port::Client | Port::Peer => Some("h2"),
-        Port::Http => Some("http/1.1"),
-        Port::Redis => None,
+    let protocols: &[&str] = match port {
+        Port::Client | Port::Peer => &["h2"],
+        Port::Http => &["http/1.1"],
+        Port::Etcd => &["h2", "http/1.1"],
+        Port::Redis => &[],
     };
     let auth = if port == Port::Peer { ClientAuth::Required } else { ClientAuth::Optional };
-    let Accepted { stream, certificate } = tls.accept(socket, auth, protocol, &remote).await?;
+    let Accepted { stream, certificate, is_http2 } = tls.accept(socket, auth, protocols, &remote).await?;
     match certificate.and_then(|certificate| check_subject(port, certificate)) {
-        Ok(certificate) => Some((stream, certificate)),
+        Ok(certificate) => Some(Secured { stream, certificate, is_http2 }),
         Err(reason) => {
-            let version = if port == Port::Http { HttpVersion::Detect } else { HttpVersion::Http2 };
+            let may_be_http1 = port == Port::Http || (port == Port::Etcd && !is_http2);
+            let version = if may_be_http1 { HttpVersion::Detect } else { HttpVersion::Http2 };
             refuse(stream, version, reason, &remote).await;
             None
         }
@@ -64,7 +76,7 @@ pub(crate) async fn accept(
 
 fn check_subject(port: Port, certificate: Option<Certificate>) -> Result<Option<Certificate>, String> {
     match (port, certificate.as_ref().map(|certificate| &certificate.subject)) {
-        (Port::Client | Port::Http | Port::Redis, _) | (Port::Peer, Some(Subject::Node(_))) => {
+        (Port::Client | Port::Http | Port::Redis | Port::Etcd, _) | (Port::Peer, Some(Subject::Node(_))) => {
             Ok(certificate)
         }
         (Port::Peer, _) => {

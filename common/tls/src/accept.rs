@@ -28,20 +28,22 @@ pub struct Accepted {
     pub stream: Box<dyn Socket>,
     /// The client's certificate if it presented one, or the reason for which the server must refuse it.
     pub certificate: Result<Option<Certificate>, String>,
+    /// Whether ALPN has selected HTTP/2.
+    pub is_http2: bool,
 }
 
 impl Tls {
-    /// Performs the handshake with the client at `remote`, and offers it the ALPN name `protocol`. If that
+    /// Performs the handshake with the client at `remote`, and offers it the ALPN names `protocols`. If that
     /// fails, it tells the client and the log why, and returns `None`. The caller must limit the time.
     pub async fn accept(
         self,
         socket: BufReader<TcpStream>,
         auth: ClientAuth,
-        protocol: Option<&str>,
+        protocols: &[&str],
         remote: &str,
     ) -> Option<Accepted> {
         let generation = self.generation();
-        let acceptor = TlsAcceptor::from(config(&self.loaded(), auth, protocol)?);
+        let acceptor = TlsAcceptor::from(config(&self.loaded(), auth, protocols)?);
         let stream = match acceptor.accept(socket).into_fallible().await {
             Ok(stream) => stream,
             Err((error, mut socket)) => {
@@ -53,6 +55,7 @@ impl Tls {
                 return None;
             }
         };
+        let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let certificate = chain.first().map(|leaf| Certificate::from_der(leaf)).transpose();
         let stream: Box<dyn Socket> = match certificate {
@@ -61,19 +64,19 @@ impl Tls {
             }
             Ok(None) | Err(_) => Box::new(stream),
         };
-        Some(Accepted { stream, certificate })
+        Some(Accepted { stream, certificate, is_http2 })
     }
 }
 
 /// Returns `None` if there is no own certificate.
-fn config(loaded: &Loaded, auth: ClientAuth, protocol: Option<&str>) -> Option<Arc<ServerConfig>> {
+fn config(loaded: &Loaded, auth: ClientAuth, protocols: &[&str]) -> Option<Arc<ServerConfig>> {
     let (key, _) = loaded.identity.as_ref()?;
     let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
         .with_safe_default_protocol_versions()
         .expect("the provider supports the default versions")
         .with_client_cert_verifier(loaded.client_verifier(auth))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())));
-    config.alpn_protocols = protocol.into_iter().map(Vec::from).collect();
+    config.alpn_protocols = protocols.iter().copied().map(Vec::from).collect();
     // A resumed session would skip the verification of the client's certificate.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

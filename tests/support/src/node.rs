@@ -28,6 +28,8 @@ pub struct NodeSpec {
     pub http: Option<String>,
     /// The listen address for Redis clients, if the node serves them.
     pub redis: Option<String>,
+    /// The listen address for etcd clients, if the node serves them.
+    pub etcd: Option<String>,
     /// The node ids and peer addresses of the controller's initial replicas.
     pub controllers: Vec<(u64, String)>,
     /// The number of shards, for `flotilla init`.
@@ -70,6 +72,9 @@ impl NodeSpec {
         arguments.extend(pairs.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]));
         if let Some(redis) = &self.redis {
             arguments.extend(["--redis".to_owned(), redis.clone()]);
+        }
+        if let Some(etcd) = &self.etcd {
+            arguments.extend(["--etcd".to_owned(), etcd.clone()]);
         }
         if let Some(http) = &self.http {
             arguments.extend(["--http".to_owned(), http.clone()]);

@@ -49,8 +49,8 @@ pub fn allocate() -> u16 {
 
 /// Allocates all ports of a `flotilla up` cluster with `nodes` nodes, and returns its `--base-port`.
 pub fn allocate_base(nodes: u16) -> u16 {
-    let offsets = (1..=nodes).flat_map(|node| [node, 100 + node, 200 + node, 300 + node]);
-    allocate_with_offsets(300 + nodes, &offsets.collect::<Vec<_>>())
+    let offsets = (1..=nodes).flat_map(|node| [node, 100 + node, 200 + node, 300 + node, 400 + node]);
+    allocate_with_offsets(400 + nodes, &offsets.collect::<Vec<_>>())
 }
 
 /// Allocates the ports `base + offset` for all `offsets` and returns `base`. No offset may exceed `span`.

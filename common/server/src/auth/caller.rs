@@ -8,14 +8,14 @@ use flotilla_env::tls::Subject;
 use flotilla_proto::ctrl_v1::access::{Permission, ROOT};
 use flotilla_proto::kv_v1::Op;
 use flotilla_proto::kv_v1::op::Kind;
-use flotilla_types::keys::{database_prefix, is_reserved, split_database};
+use flotilla_types::keys::{DEFAULT_KEYSPACE, database_prefix, is_reserved, split_database};
 use flotilla_types::shares::{Account, UNMETERED, account_of};
 use http::header::{AUTHORIZATION, CONNECTION};
 use http::{Extensions, HeaderMap, HeaderValue};
 use tonic::Status;
 
 use crate::auth::credential::{CLIENT_ADDRESS, Credential, ON_BEHALF_OF, ON_BEHALF_OF_NODE};
-use crate::auth::policy::{Policy, Rights, forbidden};
+use crate::auth::policy::{KeyspaceAccess, Policy, Rights, forbidden};
 use crate::auth::table::Level;
 use crate::auth::{Access, Enforcement};
 
@@ -169,6 +169,14 @@ impl Caller {
         })
     }
 
+    /// Returns whether the caller may see the names, sizes and traffic of all keyspaces. Admins may, and so
+    /// may the users of the role with the name `monitor`.
+    pub fn may_monitor(&self) -> bool {
+        self.principal.as_ref().is_none_or(|principal| {
+            principal.admit(&principal.access.0.policy.borrow()).is_ok_and(Rights::allows_monitoring)
+        })
+    }
+
     /// Returns the account whose shares the caller's requests take.
     pub fn account(&self) -> Account {
         if self.is_admin() { UNMETERED } else { account_of(self.name()) }
@@ -288,6 +296,44 @@ impl Caller {
         self.check("access a key", |rights| check_op(rights, op))
     }
 
+    /// Returns the keyspace that the caller reaches through the etcd API: the one that its roles grant. An
+    /// admin reaches any that it has `requested`, and the default one if it has no grant.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if the caller has no keyspace, or has requested another one.
+    pub fn keyspace(&self, requested: Option<&str>) -> Result<KeyspaceAccess, Status> {
+        let Some(principal) = &self.principal else { return Ok(any_keyspace(requested)) };
+        let shared = &principal.access.0;
+        let selected = select_keyspace(principal.admit(&shared.policy.borrow())?, requested);
+        selected.ok_or_else(|| {
+            let status = forbidden(format!("no role of user {} allows it", principal.name));
+            shared.denials.log(&principal.credential, self.address, "access a keyspace", &status);
+            status
+        })
+    }
+
+    /// Checks that the caller has `permission`, which is one for keyspaces, on the keyspace `name`.
+    ///
+    /// # Errors
+    /// Returns `PERMISSION_DENIED` if not.
+    pub fn check_keyspace(&self, permission: Permission, name: &str) -> Result<(), Status> {
+        self.check(permission.name(), |rights| match select_keyspace(rights, Some(name)) {
+            Some(access) if access.may_write || permission == Permission::ReadKeyspace => Ok(()),
+            _ => Err(format!("{} {name}", permission.name())),
+        })
+    }
+
+    /// Waits until [`Self::keyspace`] no longer returns `current` for `requested`.
+    pub async fn keyspace_changed(&self, requested: Option<&str>, current: &KeyspaceAccess) {
+        let Some(principal) = &self.principal else { return std::future::pending().await };
+        let has_changed = |policy: &Policy| {
+            let selected = principal.admit(policy).ok().and_then(|rights| select_keyspace(rights, requested));
+            selected.as_ref() != Some(current)
+        };
+        // This cannot fail, because the principal keeps the sender alive.
+        let _ = principal.access.changes().wait_for(has_changed).await;
+    }
+
     /// Checks that the caller may speak for `node`, because its certificate names that node.
     ///
     /// # Errors
@@ -375,6 +421,18 @@ impl fmt::Debug for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Caller").field(&self.name()).finish()
     }
+}
+
+fn any_keyspace(name: Option<&str>) -> KeyspaceAccess {
+    KeyspaceAccess { name: name.unwrap_or(DEFAULT_KEYSPACE).into(), may_write: true }
+}
+
+fn select_keyspace(rights: &Rights, requested: Option<&str>) -> Option<KeyspaceAccess> {
+    let granted = rights.keyspace.as_ref();
+    if rights.is_admin {
+        return Some(any_keyspace(requested.or(granted.map(|it| &*it.name))));
+    }
+    granted.filter(|it| requested.is_none_or(|name| name == &*it.name)).cloned()
 }
 
 fn check_key(rights: &Rights, permission: Permission, key: &[u8]) -> Result<(), String> {

@@ -24,7 +24,7 @@ use crate::auth::guarded_body::{BodyKind, guard};
 use crate::auth::policy::{cannot_check_token, forbidden};
 use crate::auth::table::{Level, http_level, rpc_level};
 use crate::auth::{Access, Caller, audit};
-use crate::grpc_server::Simulated;
+use crate::grpc_server::{Simulated, is_grpc};
 use crate::quota::ClientQuota;
 
 type Request = http::Request<Body>;
@@ -135,8 +135,7 @@ impl Access {
 /// user's certificate, and tonic ignores the content type. A page cannot send gRPC's content type without a
 /// CORS preflight, which fails. A gRPC-Web proxy sends that type, so it may pass `Origin` on.
 fn is_from_web_page(headers: &HeaderMap) -> bool {
-    headers.contains_key(ORIGIN)
-        && !headers.get(CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
+    headers.contains_key(ORIGIN) && !is_grpc(headers)
 }
 
 fn find_level(port: Port, is_node: bool, request: &Request) -> Result<Level, Status> {

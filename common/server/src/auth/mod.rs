@@ -50,6 +50,7 @@ use tonic::Status;
 
 pub use crate::auth::caller::Caller;
 use crate::auth::credential::Credential;
+pub use crate::auth::policy::KeyspaceAccess;
 use crate::auth::policy::{Policy, Users, cannot_check_token, unauthenticated};
 pub use crate::auth::reflection::client_descriptors;
 pub use crate::auth::table::Level;
@@ -66,6 +67,8 @@ pub enum Login<'a> {
     },
     /// A client certificate that TLS has verified.
     Certificate(&'a Certificate),
+    /// The caller presented nothing, which only an open node accepts.
+    Anonymous,
 }
 
 /// Whether a node enforces access control.
@@ -196,12 +199,15 @@ impl Access {
             return match login {
                 Login::Token { user: Some(_), .. } => Err(cannot_check_token()),
                 // Redis accepts any password of a default user that needs none.
-                Login::Token { user: None, .. } | Login::Certificate(_) => Ok(Caller::open(address)),
+                Login::Token { user: None, .. } | Login::Certificate(_) | Login::Anonymous => {
+                    Ok(Caller::open(address))
+                }
             };
         }
         let (credential, user) = match login {
             Login::Token { user, token } => (Credential::token(token), user),
             Login::Certificate(certificate) => (Credential::certificate(certificate), None),
+            Login::Anonymous => (Credential::Anonymous, None),
         };
         let caller = Caller::admit(self, credential, None, address, Level::User, ACTION)?;
         if user.is_some_and(|user| user != caller.name().as_bytes()) {

@@ -16,6 +16,9 @@ use tonic::Status;
 use crate::auth::credential::Credential;
 use crate::auth::table::Level;
 
+/// The name of the role whose users may see the sizes and traffic of all keyspaces. It needs no grants.
+const MONITOR_ROLE: &str = "monitor";
+
 /// What a node knows about who may do what.
 #[derive(Default)]
 pub(crate) struct Policy {
@@ -41,6 +44,17 @@ pub(crate) struct Rights {
     certificate_cutoff_ms: u64,
     /// Shared among users, so that the index is no larger than the rules.
     roles: Vec<Arc<RolePrefixes>>,
+    /// The keyspace that the roles grant.
+    pub keyspace: Option<KeyspaceAccess>,
+}
+
+/// The keyspace that an etcd client reaches.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct KeyspaceAccess {
+    /// The keyspace's name.
+    pub name: Arc<str>,
+    /// Whether the client may change it.
+    pub may_write: bool,
 }
 
 /// The rights of `root` and of nodes.
@@ -50,13 +64,16 @@ static ALL_RIGHTS: LazyLock<Rights> = LazyLock::new(|| Rights {
     state: UserState::Enabled,
     certificate_cutoff_ms: 0,
     roles: Vec::new(),
+    keyspace: None,
 });
 
 struct RolePrefixes {
     is_admin: bool,
+    is_monitor: bool,
     runs_scripts: bool,
     read: Prefixes,
     write: Prefixes,
+    keyspace: Option<KeyspaceAccess>,
 }
 
 /// Prefixes of stored keys in ascending order, of which none [`covers`] another.
@@ -70,6 +87,19 @@ fn covers(prefix: &[u8], key: &[u8]) -> bool {
 fn stored_prefix(grant: &Grant) -> Option<Vec<u8>> {
     let database = u8::try_from(grant.database).ok()?;
     Some([&database_prefix(database)[..], &grant.prefix[..]].concat())
+}
+
+/// Returns the widest of `grants`. The controller ensures that those of one user name the same keyspace.
+fn widest(grants: impl Iterator<Item = KeyspaceAccess>) -> Option<KeyspaceAccess> {
+    grants.max_by_key(|grant| grant.may_write)
+}
+
+fn granted_keyspace(grant: &Grant) -> Option<KeyspaceAccess> {
+    let may_write = grant.permission() == Permission::WriteKeyspace;
+    grant
+        .permission()
+        .is_for_keyspace()
+        .then(|| KeyspaceAccess { name: grant.keyspace.as_str().into(), may_write })
 }
 
 impl Prefixes {
@@ -95,9 +125,11 @@ impl Users {
     pub fn new(rules: &AccessRules) -> Self {
         let index = |role: &Role| RolePrefixes {
             is_admin: role.grants.iter().any(|grant| grant.permission() == Permission::Admin),
+            is_monitor: role.name == MONITOR_ROLE,
             runs_scripts: role.grants.iter().any(|grant| grant.permission() == Permission::Script),
             read: Prefixes::new(role, Permission::Read),
             write: Prefixes::new(role, Permission::Write),
+            keyspace: widest(role.grants.iter().filter_map(granted_keyspace)),
         };
         let roles: BTreeMap<_, _> =
             rules.roles.iter().map(|role| (&role.name, Arc::new(index(role)))).collect();
@@ -108,8 +140,15 @@ impl Users {
             let name = user.name.clone();
             let is_admin = roles.iter().any(|role| role.is_admin);
             let certificate_cutoff_ms = rules.certificate_cutoff_ms(&name);
-            let rights =
-                Arc::new(Rights { name, is_admin, state: user.state(), certificate_cutoff_ms, roles });
+            let keyspace = widest(roles.iter().filter_map(|role| role.keyspace.clone()));
+            let rights = Arc::new(Rights {
+                name,
+                is_admin,
+                state: user.state(),
+                certificate_cutoff_ms,
+                roles,
+                keyspace,
+            });
             let hashes = user.tokens.iter().filter_map(|token| token.hash.as_slice().try_into().ok());
             by_token.extend(hashes.map(|hash| (hash, rights.clone())));
             by_name.insert(user.name.clone(), rights);
@@ -128,8 +167,16 @@ impl Rights {
         self.roles.iter().find_map(|role| match permission {
             Permission::Read => role.read.find(key),
             Permission::Write => role.write.find(key),
-            Permission::Admin | Permission::Script | Permission::Unspecified => None,
+            Permission::Admin
+            | Permission::Script
+            | Permission::ReadKeyspace
+            | Permission::WriteKeyspace
+            | Permission::Unspecified => None,
         })
+    }
+
+    pub fn allows_monitoring(&self) -> bool {
+        self.is_admin || self.roles.iter().any(|role| role.is_monitor)
     }
 
     pub fn allows_scripts(&self) -> bool {

@@ -82,6 +82,10 @@ pub const RPCS: &[(&str, Methods)] = &[
     ("flotilla.export.v1.ExportService", &[(User, &["Begin", "Read", "Renew"]), (Node, &["Step"])]),
     ("flotilla.freeze.v1.FreezeService", &[(Admin, &["Thaw"]), (Node, &["Step", "Cut"])]),
     ("flotilla.redis.v1.RedisService", &[(Node, &["Deliver", "Count", "Clients", "Forward"])]),
+    (
+        "flotilla.etcd.v1.KeyspaceService",
+        &[(AdminRead, &["List", "Read", "GetTraffic"]), (Admin, &["Write"])],
+    ),
     ("flotilla.restore.v1.RestoreService", &[(Admin, &["Run"]), (Node, &["Step", "ReadFile"])]),
     (
         "flotilla.recovery.v1.RecoveryService",
@@ -94,7 +98,7 @@ pub const RPCS: &[(&str, Methods)] = &[
     (
         "flotilla.monitor.v1.MonitorService",
         &[
-            (User, &["GetActivity"]),
+            (User, &["GetActivity", "GetKeyspaces"]),
             (AdminRead, &["GetDiagnostics", "GetLogFilter"]),
             (Admin, &["SetLogFilter"]),
         ],

@@ -313,6 +313,7 @@ async fn create_node(
         peer_advertise: peers[&node].proxy.to_string(),
         http: options.http_addresses.get(&node).cloned().or_else(|| Some(http.as_ref()?.listen.to_string())),
         redis: redis.as_ref().map(|redis| redis.listen.to_string()),
+        etcd: None,
         controllers: controllers.collect(),
         shards: options.shards,
         zone: String::new(),

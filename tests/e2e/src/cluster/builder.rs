@@ -39,6 +39,7 @@ pub struct ClusterBuilder {
     link_faults: Option<LinkFaults>,
     http: bool,
     redis: bool,
+    etcd: bool,
     secure: bool,
     weight: Option<Weight>,
 }
@@ -69,6 +70,7 @@ impl Default for ClusterBuilder {
             link_faults: None,
             http: false,
             redis: false,
+            etcd: false,
             secure: false,
             weight: None,
         }
@@ -162,6 +164,11 @@ impl ClusterBuilder {
     /// Enables the Redis port on every node. Its address is [`NodeSpec::redis`].
     pub fn redis(self) -> Self {
         Self { redis: true, ..self }
+    }
+
+    /// Enables the etcd port on every node. [`Cluster::etcd_address`] returns its address.
+    pub fn etcd(self) -> Self {
+        Self { etcd: true, ..self }
     }
 
     /// Runs the nodes with TLS and access control. The harness acts as `root`.
@@ -272,6 +279,7 @@ impl ClusterBuilder {
             peer_advertise: peer_advertise(node),
             http: self.http.then(|| format!("127.0.0.1:{}", ports::allocate())),
             redis: self.redis.then(|| format!("127.0.0.1:{}", ports::allocate())),
+            etcd: self.etcd.then(|| format!("127.0.0.1:{}", ports::allocate())),
             controllers: (1..=self.controllers).map(|node| (node, peer_advertise(node))).collect(),
             shards: self.shards,
             zone: zones.get(&node).cloned().unwrap_or_default(),
@@ -301,6 +309,7 @@ impl Cluster {
             peer_listen,
             http: first.http.as_ref().map(|_| address()),
             redis: first.redis.as_ref().map(|_| address()),
+            etcd: first.etcd.as_ref().map(|_| address()),
             zone: String::new(),
             ..first.clone()
         };

@@ -82,6 +82,11 @@ impl Cluster {
         self.nodes.get(&node).unwrap_or_else(|| panic!("this cluster has no node {node}"))
     }
 
+    /// Returns the `host:port` of the etcd port of `node`, in a cluster that was built with one.
+    pub fn etcd_address(&self, node: u64) -> String {
+        self.node(node).spec().etcd.clone().expect("the cluster was built with etcd ports")
+    }
+
     /// Returns the ids of all nodes, running or not.
     pub fn nodes(&self) -> Vec<u64> {
         self.nodes.keys().copied().collect()

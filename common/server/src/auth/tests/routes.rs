@@ -49,6 +49,7 @@ const FOR_USERS: &str = "ShardKvService/Command ShardKvService/CommandStream \
     ShardKvService/Scan ShardKvService/GetStatus ShardKvService/ListLeaders ShardCtrlerService/Query \
     ShardCtrlerService/WatchConfig \
     ShardCtrlerService/GetStatus ShardCtrlerService/GetSchedulerStatus MonitorService/GetActivity \
+    MonitorService/GetKeyspaces \
     ShardKvService/Changes ShardKvService/PollLock ExportService/Begin ExportService/Read \
     ExportService/Renew";
 
@@ -81,6 +82,10 @@ fn expected_ranks() -> BTreeMap<String, Rank> {
     };
     let standard = [
         (HEALTH_CHECK, Rank::Unauthenticated),
+        ("/flotilla.etcd.v1.KeyspaceService/List", Rank::Admin),
+        ("/flotilla.etcd.v1.KeyspaceService/Read", Rank::Admin),
+        ("/flotilla.etcd.v1.KeyspaceService/Write", Rank::Admin),
+        ("/flotilla.etcd.v1.KeyspaceService/GetTraffic", Rank::Admin),
         ("/grpc.health.v1.Health/Watch", Rank::User),
         ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Rank::User),
         ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Rank::User),
