@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use flotilla_types::cluster_version::THIRD;
-use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId};
+use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine};
 
 use crate::api::command::{Kind, MoveId, SettledReported, Tick};
 use crate::api::freeze::ExpireFreeze;

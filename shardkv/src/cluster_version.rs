@@ -1,14 +1,17 @@
 //! The cluster version that each command needs. The matches list every kind, so that a new one does not
 //! compile until it has a version.
 
+use bytes::Bytes;
 use flotilla_types::cluster_version::{FIRST, SECOND, THIRD};
+use flotilla_types::keys::{is_keyspace, is_page};
 
-use crate::api::Txn;
 use crate::api::command::Kind;
 use crate::api::op::{Kind as OpKind, Op};
 use crate::api::recovery::StepKind;
-use crate::api::restore::FollowStep;
+use crate::api::restore::{FollowStep, RestoreRows};
 use crate::api::txn::Condition;
+use crate::api::{Row, RowKind, Txn};
+use crate::values::{DataRow, SessionRow};
 
 pub(crate) fn required_version(kind: &Kind) -> u32 {
     match kind {
@@ -16,6 +19,7 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
         Kind::Prepare(prepare) => txn_version(&prepare.part),
         Kind::FollowRestore(command) => command.step.as_ref().map_or(FIRST, follow_version),
         Kind::Recovery(command) => command.kind.as_ref().map_or(FIRST, recovery_version),
+        Kind::RestoreRows(batch) => rows_version(batch),
         Kind::HoldExpiry(hold) if hold.renews => THIRD,
         Kind::PublishRestore(publish) if publish.is_cutover => THIRD,
         Kind::Reconfigure(_)
@@ -32,7 +36,6 @@ pub(crate) fn required_version(kind: &Kind) -> u32 {
         | Kind::ExpireFreeze(_)
         | Kind::SetFence(_)
         | Kind::OpenRestore(_)
-        | Kind::RestoreRows(_)
         | Kind::PublishRestore(_)
         | Kind::AbandonRestore(_)
         | Kind::ResetClock(_)
@@ -82,10 +85,26 @@ fn condition_version(condition: &Condition) -> u32 {
 
 fn follow_version(step: &FollowStep) -> u32 {
     match step {
-        FollowStep::Reload(()) | FollowStep::Stage(_) | FollowStep::Apply(_) | FollowStep::Finalize(_) => {
-            FIRST
-        }
+        FollowStep::Stage(batch) => batch.parts.iter().map(rows_version).fold(FIRST, u32::max),
+        FollowStep::Reload(()) | FollowStep::Apply(_) | FollowStep::Finalize(_) => FIRST,
     }
+}
+
+// A backup may be from a cluster with keyspaces. An older replica cannot decode their headers, and would treat
+// their leases and their large responses differently.
+fn rows_version(batch: &RestoreRows) -> u32 {
+    let is_large = |value: &Bytes| value.len() >= SessionRow::WEIGHT_BYTES;
+    let is_of_keyspace = |row: &Row| match (row.kind(), &row.value) {
+        (_, None) => false,
+        (RowKind::Data, Some(value)) => {
+            is_keyspace(&row.key)
+                || is_page(&row.key) && DataRow::decode_header(value).is_some_and(|it| it.expires_at_ms != 0)
+        }
+        (RowKind::Session, Some(value)) => {
+            is_large(value) && SessionRow::decode(value).and_then(|it| it.result.value).is_some()
+        }
+    };
+    if batch.rows.iter().any(is_of_keyspace) { THIRD } else { FIRST }
 }
 
 fn recovery_version(kind: &StepKind) -> u32 {

@@ -25,6 +25,7 @@ use flotilla_types::{EngineError, IndexedWriteBatch, Reader, Wire};
 
 use crate::api::command::{Kind, Write};
 use crate::api::freeze::{ExpireFreeze, FREEZE_LEASE_MS_MAX, Freeze, FreezeProof, RenewFreeze, Thaw};
+use crate::api::op::Kind as OpKind;
 use crate::api::{Code, Reply};
 use crate::fingerprint::fingerprint;
 use crate::rows::RowKey;
@@ -174,6 +175,9 @@ impl ShardKv {
         let reply = self.stored_reply_or_read_only(&*rows, write)?;
         // A small retry can read a large reply.
         rows.charge(reply.results.iter().map(prost::Message::encoded_len).sum());
+        if matches!(write.op, OpKind::Keyspace(_)) {
+            rows.charge(prost::Message::encoded_len(&reply));
+        }
         if reply.code() == Code::ReadOnly {
             return Ok(self.defer_keep_alive(rows, write)?.unwrap_or(reply));
         }

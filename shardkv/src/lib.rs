@@ -171,6 +171,7 @@
 //! - `read` and `scan`: gets, and the merge of shards into a page.
 //! - `expiry`: all rules for keys with a TTL.
 //! - `databases`, `collections`: the counts of Redis databases, and the deletion of collections' pages.
+//! - `keyspaces`: the storage of etcd keyspaces, whose rules are in `flotilla-keyspace`.
 //! - `feed`: change feeds, which watchers and continuous backups read.
 //! - `reconfigure`, `moves`, `changelog`, `transfer` (source), `install` (target), `gc`: shard moves.
 //! - `freeze`, `fence`, [`export`], `restore`: cloud migration, that is, backup and restore.
@@ -195,6 +196,7 @@ mod idempotency;
 mod install;
 mod invariants;
 mod key_sets;
+mod keyspaces;
 mod large_replies;
 mod move_queues;
 mod moves;

@@ -124,7 +124,7 @@ impl ShardKv {
             StepKind::Reset(reset) if recovery > self.group.config => {
                 return self.reset(rows, recovery, &reset, now_ms);
             }
-            StepKind::FinishRefill(_) if self.is_refilling(recovery) => self.finish_refill(rows)?,
+            StepKind::FinishRefill(_) if self.is_refilling(recovery) => self.finish_refill(rows, now_ms)?,
             // The group is already past this step.
             StepKind::Pause(_) | StepKind::Reset(_) | StepKind::FinishRefill(_) => {}
         }
@@ -157,15 +157,22 @@ impl ShardKv {
         for (shard, owner) in config.owners() {
             let mut batch = self.shard_batch(rows, shard);
             // Watchers may have seen versions that this copy has lost. The version floor is above them all.
-            if reset.damaged.binary_search(&shard.get()).is_ok() {
+            let is_damaged = reset.damaged.binary_search(&shard.get()).is_ok();
+            if is_damaged {
                 batch.discard_feed();
             }
-            let mut state = batch.state;
+            let is_partial = matches!(batch.state.phase, Some(Phase::Pulling(_)));
             if owner == self.options.gid {
-                keep_copy(&mut state, shard, config.number(), reset, now_ms);
+                keep_copy(&mut batch.state, shard, config.number(), reset, now_ms);
             } else {
-                state.mark_deleted(0);
+                batch.state.mark_deleted(0);
             }
+            if is_partial {
+                batch.delete_keyspaces()?;
+            } else if is_damaged {
+                batch.raise_revisions(now_ms)?;
+            }
+            let state = batch.state;
             refilling |= state.is_refilling();
             if state != *self.state(shard) {
                 self.overwrite_shard(rows, shard, state);
@@ -202,11 +209,14 @@ impl ShardKv {
         delete_restore_progress(rows)
     }
 
-    fn finish_refill(&mut self, rows: &mut IndexedWriteBatch<'_>) -> Result<(), EngineError> {
+    fn finish_refill(&mut self, rows: &mut IndexedWriteBatch<'_>, now_ms: u64) -> Result<(), EngineError> {
         for shard in self.moving.shards() {
-            let mut state = self.state(shard).clone();
+            let mut batch = self.shard_batch(rows, shard);
+            let state = &mut batch.state;
             state.phase = Some(Phase::Serving(Serving {}));
             state.time_ms = state.time_ms.max(std::mem::take(&mut state.restored_time_ms));
+            batch.raise_revisions(now_ms)?;
+            let state = batch.state;
             self.store_shard(rows, shard, state);
         }
         self.store_group(rows, GroupRow { refilling: false, ..self.group });

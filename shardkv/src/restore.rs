@@ -259,13 +259,13 @@ impl ShardKv {
         &mut self,
         rows: &mut IndexedWriteBatch<'_>,
         publish: PublishRestore,
-    ) -> Reply {
+    ) -> Result<Reply, EngineError> {
         let restore = publish.restore;
         if restore != 0 && self.group.published_restore_id == restore {
-            return Reply::ok();
+            return Ok(Reply::ok());
         }
         if !self.is_restoring() || self.group.open_restore_id != restore {
-            return Reply::refused(Code::OutDated, "this restore is not open in this group");
+            return Ok(Reply::refused(Code::OutDated, "this restore is not open in this group"));
         }
         let start = RowKey::RESTORE_PROGRESS;
         let end = prefix_end(&RowKey::RESTORE_PROGRESS);
@@ -283,10 +283,15 @@ impl ShardKv {
             state.counter = raised_counter(state.counter, publish.now_ms);
             state.forget_key_history();
             state.time_ms = state.time_ms.max(std::mem::take(&mut state.restored_time_ms));
+            let mut batch = ShardWriteBatch { state, ..self.shard_batch(rows, shard) };
+            if !publish.is_cutover {
+                batch.raise_revisions(publish.now_ms)?;
+            }
+            let state = batch.state;
             self.store_shard(rows, shard, state);
         }
         self.resume_after_fence(rows, publish.grace_from_ms);
-        Reply::ok()
+        Ok(Reply::ok())
     }
 
     /// Resets every shard to empty under a new prefix, which turns the restored rows into garbage. No client

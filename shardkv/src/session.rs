@@ -134,7 +134,7 @@ impl ShardWriteBatch<'_, '_> {
         reply: &Reply,
     ) -> Result<Option<Reply>, EngineError> {
         let capacity = self.limits.session_rows_max;
-        let weight = extra_weight(reply.results.iter().map(|result| &result.value));
+        let weight = extra_weight(reply.value.as_ref(), reply.results.iter().map(|result| &result.value));
         if weight <= before.filter(|row| row.account == account).map_or(0, SessionRow::extra_weight) {
             return Ok(None);
         }

@@ -216,7 +216,7 @@ impl ShardKv {
             Some(Kind::OpenRestore(open)) => self.open_restore(rows, open),
             Some(Kind::RestoreRows(batch)) => self.restore_rows(rows, &batch)?,
             Some(Kind::FollowRestore(follow)) => self.follow_restore(rows, follow)?,
-            Some(Kind::PublishRestore(publish)) => self.publish_restore(rows, publish),
+            Some(Kind::PublishRestore(publish)) => self.publish_restore(rows, publish)?,
             Some(Kind::Recovery(step)) => self.recovery_step(rows, step)?,
             Some(Kind::AbandonRestore(abandon)) => self.abandon_restore(rows, abandon)?,
         };
@@ -322,7 +322,9 @@ impl StateMachine for ShardKv {
     fn query(&self, rows: &dyn Reader, query: Query) -> Result<QueryResult, EngineError> {
         match query {
             Query::Get { shard, key, now_ms, locks } => self.get(rows, shard, &key, now_ms, locks),
-            Query::Keyspace { .. } => Ok(QueryResult::Reply(Reply::refused(Code::Invalid, "no keyspaces"))),
+            Query::Keyspace { shard, key, request, now_ms } => {
+                self.read_keyspace(rows, shard, &key, &request, now_ms).map(QueryResult::Reply)
+            }
             Query::ReadTxn { part, now_ms } => self.read_txn(rows, &part, now_ms),
             Query::Gets { gets, now_ms, bytes_max } => self.gets(rows, &gets, now_ms, bytes_max),
             Query::BeginTxn(write) => self.begin_attempt(rows, write),
@@ -390,6 +392,10 @@ impl PerformanceHints<Command, Query> for ShardKv {
     fn may_block(command: &Command) -> bool {
         match &command.kind {
             Some(Kind::InsertShards(chunk)) => crate::install::may_block(chunk),
+            // A small request can delete a range or revoke a lease of many keys.
+            Some(Kind::Write(api::Write { op: Some(Op { kind: Some(OpKind::Keyspace(op)) }), .. })) => {
+                op.effect() == api::op::Effect::Removes
+            }
             kind => matches!(kind, Some(Kind::Expire(_) | Kind::FollowRestore(_))),
         }
     }
@@ -425,6 +431,8 @@ impl PerformanceHints<Command, Query> for ShardKv {
         match query {
             Query::Get { .. } | Query::PrecheckWrite(_) | Query::Freeze(_) | Query::Status => true,
             Query::BeginTxn(_) => true,
+            // Most are. One that scans or reads much is interrupted, and starts again on a read snapshot.
+            Query::Keyspace { .. } => true,
             Query::Gets { gets, .. } => gets.len() <= POINT_READ_KEYS_MAX,
             Query::ReadTxn { part, .. } => part.keys().count() <= POINT_READ_KEYS_MAX,
             Query::Changes(query) => self.is_near_feed_heads(query),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotilla_types::keys::GENERATION_BYTES;
+use flotilla_types::keys::{GENERATION_BYTES, is_keyspace, is_page};
 use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
 use flotilla_types::shares::Account;
 use flotilla_types::{ShardId, shard_of_key};
@@ -11,7 +11,7 @@ use flotilla_types::{ShardId, shard_of_key};
 use crate::api::command::Write;
 use crate::api::op::{Expire, KeepAlive, Kind, Put};
 use crate::api::txn::{Commit, Condition};
-use crate::api::{Code, IDEMPOTENCY_KEY_BYTES_MAX, Reply, Txn, WriteId};
+use crate::api::{Code, IDEMPOTENCY_KEY_BYTES_MAX, Reply, Txn, ValueType, WriteId};
 use crate::idempotency::idempotency_id;
 use crate::rows::IdempotencyId;
 
@@ -72,6 +72,9 @@ pub(crate) fn validate_request(write: Write, shards: u32) -> Result<ValidatedWri
     }
     let idempotency_id = match write.idempotency_key.as_ref().zip(op.primary_key()) {
         None => None,
+        Some(_) if matches!(op, Kind::Keyspace(_)) => {
+            return invalid("a keyspace request takes no idempotency key; retry it with the same write id");
+        }
         Some((key, _)) if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.key.len()) => {
             return invalid(format!(
                 "the idempotency key is {} bytes; it must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes long",
@@ -177,6 +180,12 @@ fn check_op(op: &Kind) -> Result<usize, Reply> {
     let Some(key) = op.key() else {
         return invalid("transactions cannot be nested; move the operations into the outer transaction");
     };
+    let forges_row = matches!(op, Kind::Put(put) if put.value_type() == ValueType::Keyspace)
+        || is_keyspace(key) && !op.is_read_only()
+        || is_page(key) && op.has_ttl();
+    if forges_row && !matches!(op, Kind::Keyspace(_)) {
+        return invalid("only a keyspace request may write a keyspace's header, or give a page a TTL");
+    }
     let bytes = check_sizes(key, op.values())?;
     // Only a compare-and-set can exceed this limit, because it has two values.
     if bytes > TXN_BYTES_MAX {

@@ -150,7 +150,7 @@ pub struct OpResult {
     pub code: Code,
     /// The version in the reply.
     pub version: u64,
-    /// The value that an increment, or a get inside a transaction, returned.
+    /// The value that an increment, or a get inside a transaction, returned, or a keyspace's response.
     pub value: Option<Bytes>,
     /// The type of that value.
     pub value_type: ValueType,
@@ -200,7 +200,7 @@ impl OpResult {
         if fields != ResultFields::Neither {
             let value = self.value.as_deref();
             let len =
-                value.map_or(NO_VALUE_LEN, |v| u32::try_from(v.len()).expect("a value has at most 8 MiB"));
+                value.map_or(NO_VALUE_LEN, |v| u32::try_from(v.len()).expect("a value has at most 9 MiB"));
             out.extend_from_slice(&len.to_be_bytes());
             out.extend_from_slice(value.unwrap_or_default());
         }
@@ -233,12 +233,12 @@ impl SessionRow {
     /// The size of the key (client and lane) plus the value of a session without a transaction's results.
     pub const TYPICAL_BYTES: usize = 12 + 32;
 
-    /// The size of a transaction's results that counts as one more session.
+    /// The size of a transaction's results, or of a keyspace's response, that counts as one more session.
     pub const WEIGHT_BYTES: usize = 16 * 1024;
 
     /// Returns for how many further sessions the row counts because of its size. It is 0 for most rows.
     pub fn extra_weight(&self) -> u64 {
-        extra_weight(self.results.iter().map(|result| &result.value))
+        extra_weight(self.result.value.as_ref(), self.results.iter().map(|result| &result.value))
     }
 
     /// Returns the size that [`Self::extra_weight`] stands for.
@@ -320,11 +320,11 @@ impl SessionRow {
     }
 }
 
-/// Returns [`SessionRow::extra_weight`] for results with these `values`.
-pub(crate) fn extra_weight<'v>(values: impl Iterator<Item = &'v Option<Bytes>>) -> u64 {
+/// Returns [`SessionRow::extra_weight`] for a reply with the value `own`, and results with these `values`.
+pub(crate) fn extra_weight<'v>(own: Option<&Bytes>, values: impl Iterator<Item = &'v Option<Bytes>>) -> u64 {
     const RESULT_BYTES: usize = 13;
     let bytes: usize = values.map(|value| RESULT_BYTES + value.as_ref().map_or(0, Bytes::len)).sum();
-    (bytes / SessionRow::WEIGHT_BYTES) as u64
+    ((own.map_or(0, Bytes::len) + bytes) / SessionRow::WEIGHT_BYTES) as u64
 }
 
 /// A change-log entry, which names a changed row: `format(1) kind(1) bytes(4) key`.

@@ -198,6 +198,10 @@ impl ShardWriteBatch<'_, '_> {
             let own = others.remove(&self.shard).filter(|_| reply.is_outcome());
             return Ok((reply, own));
         }
+        if let Kind::Keyspace(op) = &write.op {
+            let (reply, changes) = self.stage_keyspace(op)?;
+            return Ok((reply, changes.map(StagedWrite::of_keyspace)));
+        }
         let mut stager = WriteStager::new(self);
         let reply = stager.run(&write.op)?;
         match reply.code() {

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
+use flotilla_keyspace::Changes;
 use flotilla_types::EngineError;
 use flotilla_types::keys::{is_hidden, is_reserved};
 use flotilla_types::limits::VALUE_BYTES_MAX;
@@ -91,6 +92,8 @@ struct StagedKey {
 /// The effects of a fully executed write, ready to be committed.
 pub(crate) struct StagedWrite {
     keys: StagedKeys,
+    /// The effects of a keyspace request, which stages no keys.
+    keyspace: Option<Changes>,
     base: u64,
     counter: u64,
 }
@@ -195,7 +198,7 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
     }
 
     pub(crate) fn finish(self) -> StagedWrite {
-        StagedWrite { keys: self.keys, base: self.base, counter: self.counter }
+        StagedWrite { keys: self.keys, keyspace: None, base: self.base, counter: self.counter }
     }
 
     /// Returns whether all comparisons of `txn` hold. It must be called before any operation runs.
@@ -247,8 +250,8 @@ impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
             .fold(Deadlines::default(), Deadlines::merge)
     }
 
-    /// Executes one operation other than a transaction. After a refusal or a failed compare, the caller must
-    /// drop the stager.
+    /// Executes one operation other than a transaction or a keyspace request. After a refusal or a failed
+    /// compare, the caller must drop the stager.
     pub(crate) fn run(&mut self, op: &Kind) -> Result<Reply, EngineError> {
         if let Some(key) = op.key().filter(|_| needs_string(op))
             && let Some(refusal) = self.live_row(key)?.and_then(|row| row.value_type.refuse_unless_string())
@@ -517,6 +520,10 @@ pub(crate) enum FeedEvents {
 }
 
 impl StagedWrite {
+    pub(crate) fn of_keyspace(changes: Changes) -> Self {
+        Self { keys: StagedKeys::default(), keyspace: Some(changes), base: 0, counter: 0 }
+    }
+
     /// Writes the final row of each changed key, the write counter, and the events if the shard is watched.
     pub(crate) fn commit(self, batch: &mut ShardWriteBatch<'_, '_>) -> Result<(), EngineError> {
         self.commit_with(batch, FeedEvents::Record)
@@ -528,6 +535,9 @@ impl StagedWrite {
         batch: &mut ShardWriteBatch<'_, '_>,
         feed_events: FeedEvents,
     ) -> Result<(), EngineError> {
+        if let Some(changes) = self.keyspace {
+            return batch.commit_keyspace(changes);
+        }
         let previous = batch.state.counter;
         batch.state.counter = previous.saturating_add(self.counter - self.base);
         batch.state.drop_lapsed_prefixes();

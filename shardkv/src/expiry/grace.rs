@@ -133,7 +133,7 @@ impl ShardState {
     }
 
     /// Returns the replicated time at which the grace period ends, or 0 if there is none.
-    pub(super) fn grace_until_ms(&self) -> u64 {
+    pub(crate) fn grace_until_ms(&self) -> u64 {
         self.grace_hold().map_or(0, |hold| hold.grace_until_ms)
     }
 

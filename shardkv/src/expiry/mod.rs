@@ -36,7 +36,8 @@
 //!
 //! Deleting an expired row only frees space and informs watchers, so it is never urgent. Each shard has an
 //! index of its keys by deadline. When the first is due, the leader proposes `Expire`, which deletes a
-//! bounded number of rows ([`removal`]). The node paces these commands (`kv::expiry`).
+//! bounded number of rows ([`removal`]). The node paces these commands (`kv::expiry`). The keys of an
+//! etcd lease are the exception: they stay visible until `Expire` revokes it ([`crate::keyspaces`]).
 //!
 //! # Transactions: deadline bounds
 //!

@@ -1,7 +1,7 @@
 //! The `Expire` command, which deletes the rows of expired keys, and the time at which it is due.
 
 use bytes::Bytes;
-use flotilla_types::keys::garbage_pages;
+use flotilla_types::keys::{garbage_pages, is_page};
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{EngineError, IndexedWriteBatch, Reader, ShardId};
 
@@ -27,7 +27,7 @@ impl ShardKv {
     ///
     /// Reads ignore an expired key whether or not its row still exists, so the write counter changes only if
     /// the shard has a change feed: each removed key then takes a version for its event. This command also
-    /// ends a feed whose lease is over.
+    /// ends a feed whose lease is over, and does the timed work of [keyspaces](crate::keyspaces).
     pub(crate) fn expire(
         &mut self,
         rows: &mut IndexedWriteBatch<'_>,
@@ -108,6 +108,8 @@ impl ShardWriteBatch<'_, '_> {
             }
             match garbage_pages(&key) {
                 Some(pages) => self.collect_garbage(&key, &pages, &mut budget)?,
+                // The pages of collections have no deadline.
+                None if is_page(&key) => self.expire_keyspace_row(&key, &mut budget)?,
                 None => self.remove_expired_key(key, at_ms, &mut budget)?,
             }
         }
@@ -141,8 +143,8 @@ impl ShardWriteBatch<'_, '_> {
 
 /// What an `Expire` command may still delete.
 pub(crate) struct ExpiryBudget {
-    rows: usize,
-    bytes: usize,
+    pub(crate) rows: usize,
+    pub(crate) bytes: usize,
 }
 
 impl ExpiryBudget {

@@ -9,7 +9,8 @@
 //! A page ends before the first key that a transaction has locked exclusively, which may not have a row yet.
 //! The page that starts at such a key waits for the lock, as a get does.
 //!
-//! A scan ends with the database in which it starts, so it never reaches the pages of collections.
+//! A scan ends with the database in which it starts, so it never reaches the pages of collections or the rows
+//! of keyspaces. A node can scan their headers as if those were a database.
 //!
 //! [`summary`] adds what a client needs to read a range of several groups at one instant, and counts keys.
 
@@ -26,7 +27,7 @@ use flotilla_types::{EngineError, Reader, ShardId};
 
 use self::merge::Merge;
 use crate::api::txn::Intent;
-use crate::api::{Code, QueryResult, Reply, ScanOutput, ScanPage, ScanQuery, ScanRow, ShardPhase};
+use crate::api::{Code, QueryResult, Reply, ScanOutput, ScanPage, ScanQuery, ScanRow, ShardPhase, ValueType};
 use crate::expiry::Visibility;
 use crate::read::must_wait;
 use crate::rows::KeySpace;
@@ -324,7 +325,9 @@ impl ShardKv {
 fn scan_row(key: Bytes, row: DataRow, state: &ShardState, config: u64) -> ScanRow {
     // Clients see Unix time, which differs from replicated time after a clock reset.
     let expires_at_ms = row.expires_at_ms.saturating_sub(state.clock.offset_ms);
-    let value = if row.value_type.is_collection() { Bytes::new() } else { row.value };
+    // Only a node can scan the headers of keyspaces.
+    let is_readable = matches!(row.value_type, ValueType::String | ValueType::Keyspace);
+    let value = if is_readable { row.value } else { Bytes::new() };
     let value_type = row.value_type.into();
     ScanRow { key, value, value_type, version: row.version, expires_at_ms, omitted_bytes: 0, config }
 }

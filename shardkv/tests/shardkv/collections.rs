@@ -62,7 +62,7 @@ fn string_operations_are_refused_and_change_nothing() {
     let compared = txn(vec![compare(b"k", Condition::Value(value))], vec![delete(b"k")], Vec::new());
     assert_eq!(shard.run(OpKind::Txn(compared)).code(), Code::CompareFailed);
     for bad in
-        [Put { value_type: 6, ..metadata(b"k", 1) }, Put { value: "short".into(), ..metadata(b"k", 1) }]
+        [Put { value_type: 7, ..metadata(b"k", 1) }, Put { value: "short".into(), ..metadata(b"k", 1) }]
     {
         assert_eq!(shard.run(OpKind::Put(bad)).code(), Code::Invalid);
     }

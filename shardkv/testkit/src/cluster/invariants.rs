@@ -8,11 +8,11 @@ use bytes::Bytes;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::feed::Event;
 use flotilla_shardkv::api::txn::Intent;
-use flotilla_shardkv::api::{GroupStatus, KeyCount, Query, QueryResult, RowKind};
+use flotilla_shardkv::api::{GroupStatus, KeyCount, Query, QueryResult, RowKind, ValueType};
 use flotilla_shardkv::rows::{IdempotencyId, RowKey, ShardPrefix};
 use flotilla_shardkv::state::{Phase, ShardState};
 use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
-use flotilla_types::keys::{DATABASES, garbage_key, garbage_pages, split_database};
+use flotilla_types::keys::{DATABASES, garbage_key, garbage_pages, pages_prefix, split_database};
 use flotilla_types::shares::{self, Ledger};
 use flotilla_types::{Reader, ShardId, StateMachine, Wire, slot_of_key};
 
@@ -71,6 +71,8 @@ impl RowCounts {
             }
         } else if let Some(pages) = garbage_pages(key) {
             self.page_owners.push(pages);
+        } else if row.value_type == ValueType::Keyspace {
+            self.page_owners.push(pages_prefix(slot_of_key(key), row.generation()));
         } else {
             self.pages.push(key.clone());
         }
