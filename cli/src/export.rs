@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use flotilla_admin::keyspaces::Keyspaces;
 use flotilla_client::export::{Export, Row};
 use flotilla_client::{Client, ClientError, Scan, ScanOptions, ScanRange, ScannedKey};
 use flotilla_types::keys::DATABASES;
@@ -25,14 +26,17 @@ use crate::progress::Progress;
 use crate::stop::ShutdownSignals;
 use crate::{connect, data, duration, exit, output, probe, table};
 
+/// For how long an export looks for etcd keyspaces. A stale export must not wait for a quorum.
+const KEYSPACE_LIST_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Arguments of `flotilla export`.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "An export is the state of the whole cluster at one instant. Writes wait for a moment at its \
         start, and then go on. It holds the value and the expiry time of every key, with Redis collections and \
         databases; see `flotilla import --help` for the format. FILE appears only when the export has ended, \
-        and `import` refuses an export that was cut short. For a copy with versions and users, use `flotilla \
-        backup start`."
+        and `import` refuses an export that was cut short. For a copy with versions, users and etcd keyspaces, \
+        use `flotilla backup start`."
 )]
 pub struct ExportArgs {
     /// Output file; `-` writes to stdout
@@ -61,6 +65,8 @@ struct Totals {
     stale_scan: Option<Scan>,
     /// Whether a stale export has omitted collections or other databases.
     omits_redis_keys: bool,
+    /// The etcd keyspaces that have keys. No export holds them.
+    omitted_keyspaces: Vec<String>,
 }
 
 /// The output of an export.
@@ -165,6 +171,9 @@ async fn copy(global: &GlobalArgs, args: &ExportArgs, out: &mut dyn Write, name:
     destination.write_line(HEADER)?;
     let client = connect::for_many_operations(global, 1).await?;
     let prefix = args.prefix.clone().map(data::argument_bytes).unwrap_or_default();
+    if prefix.is_empty() {
+        destination.totals.omitted_keyspaces = Box::pin(warn_of_keyspaces(&client)).await;
+    }
     if args.stale {
         Box::pin(copy_stale(&client, prefix, &mut destination)).await?;
         return Ok(destination.totals);
@@ -184,6 +193,28 @@ async fn copy(global: &GlobalArgs, args: &ExportArgs, out: &mut dyn Write, name:
     }
     destination.write_line(TRAILER)?;
     Ok(destination.totals)
+}
+
+/// Returns the names of the etcd keyspaces that have keys, and warns that the export omits them.
+async fn warn_of_keyspaces(client: &Client) -> Vec<String> {
+    const NEXT_STEP: &str = "to keep etcd keyspaces, use `flotilla backup start` or `flotilla etcd copy`";
+    let keyspaces = Keyspaces::of(client).with_timeout(client.timeout().min(KEYSPACE_LIST_TIMEOUT));
+    let names: Vec<String> = match keyspaces.list().await {
+        Ok(all) => all.into_iter().filter(|it| it.keys > 0).map(|it| it.name).collect(),
+        // The cluster is too old for keyspaces, or they belong to others than this user.
+        Err(ClientError::Admin { .. } | ClientError::Denied { .. }) => Vec::new(),
+        Err(_) => {
+            output::stderr_line(format!(
+                "warning: cannot check for keyspaces, which an export omits; {NEXT_STEP}"
+            ));
+            Vec::new()
+        }
+    };
+    if let Some(first) = names.first() {
+        let others = if names.len() > 1 { format!(" and {} more", names.len() - 1) } else { String::new() };
+        output::stderr_line(format!("warning: the export omits the keyspace {first}{others}; {NEXT_STEP}"));
+    }
+    names
 }
 
 async fn copy_rows(
@@ -288,16 +319,21 @@ async fn expected_keys(global: &GlobalArgs) -> Option<u64> {
 
 fn summary(
     global: &GlobalArgs,
-    Totals { keys, bytes, stale_scan, .. }: &Totals,
+    Totals { keys, bytes, stale_scan, omitted_keyspaces, .. }: &Totals,
     elapsed: Duration,
 ) -> String {
     if global.json {
         let seconds = elapsed.as_secs_f64();
         let missing = stale_scan.as_ref().map(data::missing_shards).unwrap_or_default();
-        return json!({ "exported": keys, "bytes": bytes, "seconds": seconds, "missing_shards": missing })
-            .to_string();
+        let mut summary =
+            json!({ "exported": keys, "bytes": bytes, "seconds": seconds, "missing_shards": missing });
+        if !omitted_keyspaces.is_empty() {
+            summary["omitted_keyspaces"] = json!(omitted_keyspaces);
+        }
+        return summary.to_string();
     }
-    format!("exported {keys} keys, {} in {}", table::format_bytes(*bytes), duration::format(elapsed))
+    let omitted = if omitted_keyspaces.is_empty() { "" } else { ", without etcd keyspaces" };
+    format!("exported {keys} keys, {} in {}{omitted}", table::format_bytes(*bytes), duration::format(elapsed))
 }
 
 #[cfg(test)]
