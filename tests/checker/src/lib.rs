@@ -31,6 +31,7 @@
 //! # Other modules
 //!
 //! - [`txn`] checks transactions across shards and watchers, which have their own keys and history lines.
+//! - [`etcd`] checks the clients of an etcd keyspace by their revisions.
 //! - [`invariants`] checks node views and dumps: one leader per term, one owner per shard, and so on.
 //! - [`sometimes`] lists the situations that a soak test must hit at least once.
 //! - [`read`] and [`offline`] parse and check a history file after the run.
@@ -41,6 +42,7 @@ mod append;
 pub mod byte_string;
 mod check;
 pub mod describe;
+pub mod etcd;
 pub mod expiry;
 pub mod generate;
 pub mod history;

@@ -19,7 +19,7 @@ const fn sometimes(name: &'static str, description: &'static str) -> SometimesAs
 }
 
 /// All sometimes-assertions.
-pub const ALL: [SometimesAssertion; 87] = [
+pub const ALL: [SometimesAssertion; 92] = [
     sometimes("elections", "a group elected a leader after its first one"),
     sometimes("group_woken", "a group hibernated and was woken"),
     sometimes("hibernation_lost_quorum", "a hibernating leader lost contact with its quorum"),
@@ -59,6 +59,11 @@ pub const ALL: [SometimesAssertion; 87] = [
     sometimes("watch_resets", "a cache listed a shard again"),
     sometimes("watch_final_states", "a watcher's state was compared with the cluster's"),
     sometimes("feed_ended", "a change feed ended because no client watched it"),
+    sometimes("etcd_writes", "a write to an etcd keyspace was compared with its events"),
+    sometimes("etcd_old_ranges", "an etcd client read an old revision"),
+    sometimes("etcd_lease_ends", "the end of an etcd lease deleted its keys"),
+    sometimes("etcd_locks", "an etcd client got a lock"),
+    sometimes("etcd_progress", "an etcd watcher got a progress notification"),
     sometimes("wrong_group", "a group refused a key of a shard that it does not own"),
     sometimes("stale_config", "a request with a stale config was refused"),
     sometimes("unknown_outcomes", "a write ended with an unknown outcome"),

@@ -190,7 +190,7 @@ impl GatewayClient {
     }
 }
 
-fn is_not_applied(status: &Status) -> bool {
+pub(crate) fn is_not_applied(status: &Status) -> bool {
     let failure = EndpointError::from_status("", status);
     status.metadata().get("flotilla-outcome").is_some_and(|outcome| outcome == "not-applied")
         || (failure.kind == EndpointErrorKind::Unreachable && !failure.sent)

@@ -13,6 +13,7 @@
 //!                       HistorySink                                          (sink)
 //! TxnWorkload::start    runs transactions across shards, and watchers        (txn)
 //! QueueWorkload::start  runs job queues on Redis collections                 (queues)
+//! EtcdWorkload::start   runs etcd clients on one keyspace                     (etcd)
 //! FailoverWorkload      resends Redis commands while one node fails           (failover)
 //! LockWorkload::run     takes one lock in turns                              (locks)
 //! run_http_watch        watches a counter over HTTP                          (http_watch)
@@ -45,6 +46,7 @@
 mod admin_ops;
 mod admins;
 mod context;
+mod etcd;
 mod execute;
 mod failover;
 mod final_reads;
@@ -74,6 +76,7 @@ pub use self::redis::RedisTarget;
 pub use self::redis::pubsub::run_pubsub;
 pub use admins::{AdminOpCounts, AdminOptions, AdminWorkload};
 pub use context::WorkloadContext;
+pub use etcd::{EtcdConnection, EtcdTarget, EtcdWorkload};
 pub use execute::execute;
 pub use failover::{FailoverOptions, FailoverWorkload};
 pub use final_reads::final_reads;

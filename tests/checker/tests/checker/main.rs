@@ -2,6 +2,7 @@
 
 mod byte_string;
 mod differential;
+mod etcd;
 mod handwritten;
 mod invariants;
 mod negative;
