@@ -482,8 +482,21 @@ impl Client {
         match op.kind {
             None => Err(ClientError::Invalid("the operation is empty: set its `kind`".to_owned())),
             Some(Kind::Get(get)) => self.send_read(get, Consistency::Linearizable).await,
+            Some(kind @ Kind::Keyspace(_)) if kind.is_read_only() => {
+                self.send_read_op(kind, Consistency::Linearizable).await
+            }
             Some(kind) => Ok(self.send_write(kind).await?.1),
         }
+    }
+
+    /// Runs a request that only reads an etcd keyspace. Only a node may use it.
+    #[doc(hidden)]
+    pub fn read_keyspace(
+        &self,
+        op: kv::op::KeyspaceOp,
+        consistency: Consistency,
+    ) -> BoxFuture<'_, Result<Reply, ClientError>> {
+        self.send_read_op(Kind::Keyspace(op), consistency)
     }
 
     /// Returns a [`Scan`] that reads the keys in `range` in ascending byte order, one page at a time.
@@ -758,12 +771,20 @@ impl Client {
         }
     }
 
+    fn send_read(&self, get: kv::Get, consistency: Consistency) -> BoxFuture<'_, Result<Reply, ClientError>> {
+        self.send_read_op(Kind::Get(get), consistency)
+    }
+
     /// Sends a read, with retries. The future is boxed, like that of `send_write`, because it is large and
     /// callers would otherwise copy it each time they move their own future.
-    fn send_read(&self, get: kv::Get, consistency: Consistency) -> BoxFuture<'_, Result<Reply, ClientError>> {
+    fn send_read_op(
+        &self,
+        kind: Kind,
+        consistency: Consistency,
+    ) -> BoxFuture<'_, Result<Reply, ClientError>> {
         Box::pin(async move {
             let deadline = self.deadline();
-            let command = self.command(Kind::Get(get), consistency);
+            let command = self.command(kind, consistency);
             let shard = self.validate_and_route(&command.op)?;
             let limits = self.group_limits(shard);
             let _call_permit = self.acquire_call_permit(&limits, deadline).await?;

@@ -8,6 +8,7 @@ use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{
     Code, CommandRequest, Consistency, Holder, IdempotencyKey, LargeCommandRequest, Op, Reply, WriteId,
 };
+use flotilla_types::keys::keyspace_name;
 use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::shares::Account;
 use tokio::time::Instant;
@@ -44,6 +45,10 @@ impl RetryableRequest for CommandCall<'_> {
     fn describe(&self) -> String {
         let name = match &self.op.kind {
             Some(Kind::Txn(_)) => "the transaction with primary key",
+            Some(Kind::Keyspace(op)) => {
+                let name = keyspace_name(&op.key).unwrap_or_default();
+                return format!("the request to the keyspace \"{}\"", display_key(name));
+            }
             Some(kind) => kind.name(),
             None => "an operation",
         };

@@ -197,10 +197,15 @@ impl Gateway {
         self.0.topology.borrow().clone()
     }
 
+    /// Returns the cluster version in the node's cached topology.
+    pub(crate) fn cluster_version(&self) -> u32 {
+        self.0.topology.borrow().config.cluster_version
+    }
+
     /// Returns the limits of a transaction in [`Self::execute`], which follow from the node's memory limit
     /// and the cluster version. The gRPC and HTTP APIs keep to [`TxnLimits::PUBLIC`].
     pub fn txn_limits(&self) -> TxnLimits {
-        TxnLimits::of_node(self.0.env.memory.limit_bytes(), self.0.topology.borrow().config.cluster_version)
+        TxnLimits::of_node(self.0.env.memory.limit_bytes(), self.cluster_version())
     }
 
     /// Returns when a call last showed which node leads group `gid`, and the id of that node.

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::call::Call;
 use crate::error::{Error, Reason};
-use crate::gateway::Gateway;
+use crate::gateway::{Gateway, Size};
 use crate::operations::Memory;
 
 /// The number of groups from which one load reads at a time. Each may answer with 9 MiB before the caller can
@@ -157,6 +157,6 @@ impl Gateway {
         let get = &get;
         let send =
             |client: Client| async move { client.execute(Op { kind: Some(Kind::Get(get.clone())) }).await };
-        self.read(call, &get.key, Memory::Preferred, send, |reply| reply.value.as_ref()).await
+        self.read(call, &get.key, Size::Small, Memory::Preferred, send, |reply| reply.value.as_ref()).await
     }
 }

@@ -61,7 +61,7 @@ impl Gateway {
             if request.stale { client.read_stale(key).await } else { client.read(key).await }
         };
         let value: fn(&ReadResult) -> Option<&Bytes> = |read| read.value.as_ref();
-        let read = self.read(call, &request.key, Memory::Required, send, value).await?;
+        let read = self.read(call, &request.key, Size::Small, Memory::Required, send, value).await?;
         let ttl_ms = read.ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         Ok(read.value.map_or_else(v1::GetResponse::default, |value| v1::GetResponse {
             found: true,
@@ -71,11 +71,13 @@ impl Gateway {
         }))
     }
 
-    /// Calls `send` with the client that suits the size of the `value` of `key` in its result.
+    /// Calls `send` with the client that suits the size of the `value` of `key` in its result. Without
+    /// a sign that the value is large, it starts with that for `expected`.
     pub(crate) async fn read<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         call: &Call,
         key: &[u8],
+        expected: Size,
         memory: Memory,
         send: impl Fn(Client) -> F,
         value: fn(&T) -> Option<&Bytes>,
@@ -85,7 +87,7 @@ impl Gateway {
         let _permit = call.permit(Work::GatewayRead, deadline).await?;
         let hint = self.large_keys().hint(key);
         let mut size =
-            if hint.is_large() || call.quota.reads_large_values() { Size::Large } else { Size::Small };
+            if hint.is_large() || call.quota.reads_large_values() { Size::Large } else { expected };
         let mut value_bytes = 0;
         loop {
             let _large_permit = match size {
@@ -225,7 +227,9 @@ impl Gateway {
         let _in_flight = self.begin_on_keys(deadline).await?;
         let is_get = |op: &Op| matches!(op.kind, Some(Kind::Get(_)));
         let reads = matches!(&op.kind, Some(Kind::Txn(txn)) if txn.ops().any(is_get));
-        let (work, size) = if bytes > SMALL_BYTES_MAX {
+        // Only its reply shows whether a write to a keyspace returns large values.
+        let returns_much = matches!(op.kind, Some(Kind::Keyspace(_))) && call.quota.reads_large_values();
+        let (work, size) = if bytes > SMALL_BYTES_MAX || returns_much {
             (Work::GatewayLarge, Size::Large)
         } else if reads {
             // The reply may be large, and a leader cannot refuse it once the transaction is applied.

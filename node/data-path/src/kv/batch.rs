@@ -11,13 +11,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, Consistency, Reply, TaggedReply};
-use flotilla_shardkv::api::{LockMode, Query, QueryResult};
+use flotilla_shardkv::api::{LockMode, QueryResult};
 use flotilla_types::GroupId;
 use tokio::time::{Instant, timeout_at};
 
 use super::command_handler::{CommandHandler, RoutedCommand, is_transient};
 use super::lock_queue::hide_key_locked;
 use super::quota::try_read_inline;
+use super::read::{get_query, is_get};
 use super::reply::read_refusal;
 use crate::code_probe;
 
@@ -48,7 +49,7 @@ impl CommandHandler {
     pub(super) fn batch_key(&self, routed: &RoutedCommand) -> Option<BatchKey> {
         let key = batch_key(routed.gid(), routed.op.kind.as_ref()?, routed.timeout_ms)?;
         let runs_alone = match &routed.op.kind {
-            Some(OpKind::Get(_)) => routed.consistency == Consistency::Stale || routed.holder.is_some(),
+            _ if key.is_get => routed.consistency == Consistency::Stale || routed.holder.is_some(),
             Some(OpKind::Txn(txn)) => {
                 self.needs_coordinator(routed) || !self.throttled_shards(routed.gid(), txn).is_empty()
             }
@@ -108,12 +109,11 @@ impl CommandHandler {
 
     /// Returns the reply to a confirmed get, if that needs no wait.
     fn try_get(&self, routed: &RoutedCommand, now_ms: u64) -> Option<Reply> {
-        let Some(OpKind::Get(get)) = &routed.op.kind else { return None };
-        let query = Query::Get { shard: routed.shard, key: get.key.clone(), now_ms, locks: LockMode::Wait };
+        let query = get_query(routed, now_ms, LockMode::Wait);
         let result @ QueryResult::Reply(_) = try_read_inline(&self.quota, &routed.group, &query)? else {
             return None;
         };
-        let mut reply = self.reply_to_get(routed, get, Ok(result));
+        let mut reply = self.reply_to_get(routed, Ok(result));
         self.context.watches.report_polls(&routed.op, &mut reply);
         Some(reply)
     }
@@ -132,7 +132,7 @@ fn batch_key(gid: GroupId, op: &OpKind, timeout_ms: u32) -> Option<BatchKey> {
         OpKind::Txn(txn) => txn.op_count() > BATCHED_TXN_OPS_MAX || txn.ops().any(|op| op.is_read_only()),
         _ => false,
     };
-    let is_get = matches!(op, OpKind::Get(_));
+    let is_get = is_get(op);
     (!runs_alone).then_some(BatchKey { gid, timeout_log2: timeout_ms.checked_ilog2(), is_get })
 }
 

@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::REQUEST_BYTES_MIN;
 use super::lock_queue::hide_key_locked;
 use super::parked::{ParkState, ParkedRequests, wait_for_thaw};
+use super::read::is_get;
 use super::reply::{denied, invalid, timed_out, wrong_leader};
 use super::test_hooks::TestHooks;
 use crate::NodeContext;
@@ -350,8 +351,8 @@ impl CommandHandler {
     }
 
     async fn attempt(&self, routed: &mut RoutedCommand) -> Reply {
-        if let Some(OpKind::Get(get)) = &routed.op.kind {
-            self.get(routed, get).await
+        if routed.op.kind.as_ref().is_some_and(is_get) {
+            self.get(routed).await
         } else if self.needs_coordinator(routed) {
             Box::pin(self.coordinate(routed)).await
         } else if super::quota::reads_and_writes(&routed.op) {

@@ -5,6 +5,7 @@
 //! large values, wait for permits. Except for short scans, they then run off the async worker threads.
 
 use flotilla_env::Spawner;
+use flotilla_etcd_messages::keyspace;
 use flotilla_proto::kv_v1::feed::Event;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, Op, Reply, ScanPage};
@@ -32,7 +33,7 @@ pub(super) async fn read_local(
     let quota = &handler.quota;
     // A direct call shares its task with a connection, and must be able to time out if the disk hangs.
     let is_direct_get = quota.is_direct() && matches!(query, Query::Get { .. });
-    let source = if is_direct_get { Source::Memory } else { Source::MemoryOrDisk };
+    let source = if is_direct_get { Source::Memory } else { inline_source(&query) };
     let reply_bytes = match attempt_inline(quota, group, &query, source)? {
         Attempt::Done(result, _) => return Ok(result),
         Attempt::MustQueue(bytes) => bytes,
@@ -44,7 +45,7 @@ pub(super) async fn read_local(
     let spawner = &handler.context.env.spawner;
     let task_spawner = spawner.clone();
     let task = spawner.run(async move {
-        if is_direct_get
+        if (is_direct_get || is_keyspace_get(&query))
             && reply_bytes == 0
             && let Attempt::Done(result, permit) =
                 attempt_inline(&quota, &group, &query, Source::MemoryOrDisk)?
@@ -63,9 +64,25 @@ pub(super) fn try_read_inline(
     group: &Group<ShardKv>,
     query: &Query,
 ) -> Option<QueryResult> {
-    match attempt_inline(quota, group, query, Source::MemoryOrDisk) {
+    match attempt_inline(quota, group, query, inline_source(query)) {
         Ok(Attempt::Done(result, _)) => Some(result),
         _ => None,
+    }
+}
+
+/// A read of an etcd keyspace may be a long scan, which must queue. Reading only from memory finds that out.
+fn inline_source(query: &Query) -> Source {
+    if matches!(query, Query::Keyspace { .. }) { Source::Memory } else { Source::MemoryOrDisk }
+}
+
+/// Returns whether `query` reads one key or one lease of an etcd keyspace, or only its header.
+fn is_keyspace_get(query: &Query) -> bool {
+    let Query::Keyspace { request, .. } = query else { return false };
+    match <keyspace::Request as prost::Message>::decode(request.clone()).ok().and_then(|request| request.kind)
+    {
+        Some(keyspace::request::Kind::Page(page)) => page.range_end.is_empty(),
+        Some(keyspace::request::Kind::Lease(lease)) => !lease.keys,
+        kind => matches!(kind, Some(keyspace::request::Kind::Describe(_))),
     }
 }
 
@@ -88,7 +105,14 @@ fn attempt_inline(
 }
 
 fn reads_by_key(query: &Query) -> bool {
-    matches!(query, Query::Get { .. } | Query::Gets { .. } | Query::ReadTxn { .. } | Query::Changes(_))
+    matches!(
+        query,
+        Query::Get { .. }
+            | Query::Gets { .. }
+            | Query::ReadTxn { .. }
+            | Query::Changes(_)
+            | Query::Keyspace { .. }
+    )
 }
 
 async fn read_with_permit(
@@ -139,7 +163,10 @@ fn attempt(
     path: ReadPath,
     source: Source,
 ) -> Result<Attempt, Reply> {
-    let is_get = reads_by_key(&query);
+    // A range of one keyspace must not make the gets of all others queue, which share its gateway's quota.
+    let is_queued_range =
+        path == ReadPath::Queued && matches!(query, Query::Keyspace { .. }) && !is_keyspace_get(&query);
+    let is_get = reads_by_key(&query) && !is_queued_range;
     let read = match source {
         Source::Memory => group.read_from_memory(query),
         Source::MemoryOrDisk => {

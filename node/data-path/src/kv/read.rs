@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{
-    Code, Consistency, Contender, Get, Holder, Reply, ReserveRequest, ScanOutput, ScanPage, ScanValidation,
+    Code, Consistency, Contender, Holder, Reply, ReserveRequest, ScanOutput, ScanPage, ScanValidation,
 };
 use flotilla_raft_store::Group;
 use flotilla_server::auth::Permission;
@@ -32,31 +33,43 @@ const RECORDED_SHARDS_MAX: usize = 256;
 /// The longest wait for a slow clock. If a clock is further off, no wait would help.
 const SKEW_MS_MAX: u64 = 10_000;
 
+/// Returns whether `op` is served as a get, which a read of an etcd keyspace is too.
+pub(super) fn is_get(op: &OpKind) -> bool {
+    matches!(op, OpKind::Get(_) | OpKind::Keyspace(_)) && op.is_read_only()
+}
+
+/// Returns the query of a command that [is a get](is_get).
+pub(super) fn get_query(routed: &RoutedCommand, now_ms: u64, locks: LockMode) -> Query {
+    let shard = routed.shard;
+    let key = routed.op.key().cloned().unwrap_or_default();
+    match &routed.op.kind {
+        Some(OpKind::Keyspace(op)) => Query::Keyspace { shard, key, request: op.request.clone(), now_ms },
+        _ => Query::Get { shard, key, now_ms, locks },
+    }
+}
+
 impl CommandHandler {
-    pub(super) async fn get(&self, routed: &RoutedCommand, get: &Get) -> Reply {
-        let query = |now_ms, locks| Query::Get { shard: routed.shard, key: get.key.clone(), now_ms, locks };
+    pub(super) async fn get(&self, routed: &RoutedCommand) -> Reply {
+        let query = |now_ms, locks| get_query(routed, now_ms, locks);
         let wait_deadline = || routed.wait_deadline();
         let result = self
             .read_unlocked(&routed.group, routed.contender(), query, routed.consistency, wait_deadline)
             .await;
-        self.reply_to_get(routed, get, result)
+        self.reply_to_get(routed, result)
     }
 
     /// Counts a get in the load of its shard, and returns the reply for its `result`.
-    pub(super) fn reply_to_get(
-        &self,
-        routed: &RoutedCommand,
-        get: &Get,
-        result: Result<QueryResult, Reply>,
-    ) -> Reply {
+    pub(super) fn reply_to_get(&self, routed: &RoutedCommand, result: Result<QueryResult, Reply>) -> Reply {
         if let Ok(QueryResult::Reply(reply)) = &result
             && reply.is_outcome()
+            && let Some(key) = routed.op.key()
         {
             let bytes = reply.value.as_ref().map_or(0, Bytes::len);
-            self.context.loads.counters.record_op(routed.shard, &get.key, Access::Read, bytes);
+            self.context.loads.counters.record_op(routed.shard, key, Access::Read, bytes);
         }
+        let needs_string = matches!(&routed.op.kind, Some(OpKind::Get(get)) if !get.any_type);
         match result {
-            Ok(QueryResult::Reply(reply)) if !get.any_type && reply.value_type().is_collection() => {
+            Ok(QueryResult::Reply(reply)) if needs_string && reply.value_type().is_collection() => {
                 Reply { gid: reply.gid, ..reply.value_type().refuse_unless_string().unwrap_or_default() }
             }
             Ok(QueryResult::Reply(Reply { value: Some(value), gid, .. }))

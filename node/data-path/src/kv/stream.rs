@@ -139,8 +139,27 @@ pub(super) fn too_many_commands(commands: usize) -> Status {
 }
 
 // Returns false if the client has disconnected.
-async fn send(responses: &ResponseSender, replies: Vec<TaggedReply>) -> bool {
-    replies.is_empty() || responses.send(Ok(CommandStreamResponse { replies })).await.is_ok()
+async fn send(responses: &ResponseSender, mut replies: Vec<TaggedReply>) -> bool {
+    while !replies.is_empty() {
+        let replies = take_message(&mut replies);
+        if responses.send(Ok(CommandStreamResponse { replies })).await.is_err() {
+            return false;
+        }
+    }
+    true
+}
+
+/// Removes the first replies that fit into one message. Each write of a batch may return large values, if it
+/// goes to an etcd keyspace.
+fn take_message(replies: &mut Vec<TaggedReply>) -> Vec<TaggedReply> {
+    let mut bytes = 0;
+    let fitting = replies.iter().take_while(|tagged| {
+        let has_capacity = bytes <= COALESCE_BYTES;
+        bytes += tagged.reply.as_ref().and_then(|reply| reply.value.as_ref()).map_or(0, |value| value.len());
+        has_capacity
+    });
+    let rest = replies.split_off(fitting.count());
+    std::mem::replace(replies, rest)
 }
 
 /// Limits the number of commands in flight, based on the size of recent replies.
@@ -252,6 +271,18 @@ async fn coalesce<F: Future<Output = Finished>>(
 mod tests {
     use super::*;
     use flotilla_types::limits::VALUE_BYTES_MAX;
+
+    #[test]
+    fn large_replies_of_one_batch_get_a_message_each() {
+        let reply = |(tag, bytes)| TaggedReply {
+            tag,
+            reply: Some(Reply { value: Some(vec![0; bytes].into()), ..Reply::ok() }),
+        };
+        let large = 2 * COALESCE_BYTES;
+        let mut replies: Vec<_> = (0..).zip([1, large, large, 1, 1]).map(reply).collect();
+        let mut next_tags = || take_message(&mut replies).iter().map(|tagged| tagged.tag).collect::<Vec<_>>();
+        assert_eq!([next_tags(), next_tags(), next_tags()], [vec![0, 1], vec![2], vec![3, 4]]);
+    }
 
     #[test]
     fn window_shrinks_for_large_replies_and_grows_for_small_ones() {
