@@ -1,0 +1,119 @@
+//! Counts the ranges of several pages in the node's memory.
+//!
+//! A range is one message, which may be far larger than what a connection may hold. It therefore takes from
+//! [`Share::Scripts`], like a Redis command on many elements. A range that finds the pool full releases what
+//! it has before it waits, so ranges never wait for each other in a cycle.
+
+use bytes::Bytes;
+use flotilla_gateway::{Call, Error, Reason};
+use flotilla_resources::memory::{MemoryBudget, Share};
+use flotilla_resources::resource::{Permit, Resource};
+use tokio::time::timeout_at;
+use tonic::{Code, Status};
+
+use crate::error;
+
+/// A range is in memory twice while it is sent: as a message, and encoded.
+const COPIES: usize = 2;
+
+/// The memory of one range.
+pub(crate) struct ListMemory<'a> {
+    pool: &'a Resource,
+    call: &'a Call,
+    permits: Vec<Permit>,
+    /// The amount of `permits`.
+    held: usize,
+    /// The amount that the pool has refused, or 0.
+    wanted: usize,
+}
+
+impl<'a> ListMemory<'a> {
+    pub fn new(budget: &'a MemoryBudget, call: &'a Call) -> Self {
+        Self { pool: budget.pool(Share::Scripts), call, permits: Vec::new(), held: 0, wanted: 0 }
+    }
+
+    /// Takes the memory for a range of `bytes`. If it returns false, drop the range and [`Self::restart`].
+    /// Fails if the range exceeds the limit.
+    pub fn grow_to(&mut self, bytes: usize) -> Result<bool, Status> {
+        let needed = bytes * COPIES;
+        if needed > self.pool.capacity() {
+            let message = format!(
+                "the range exceeds this node's limit of {} MiB for one response: read it in parts, with a limit",
+                (self.pool.capacity() / COPIES) >> 20
+            );
+            return Err(error::refused(Code::InvalidArgument, message));
+        }
+        if needed > self.held {
+            let Ok(permit) = self.pool.try_acquire(self.call.caller.account(), needed - self.held) else {
+                self.wanted = needed;
+                return Ok(false);
+            };
+            self.permits.push(permit);
+            self.held = needed;
+        }
+        Ok(true)
+    }
+
+    /// Releases the memory. If the pool was full, it waits for more than the range has needed so far.
+    pub async fn restart(&mut self) -> Result<(), Status> {
+        self.permits.clear();
+        self.held = (std::mem::take(&mut self.wanted) * 4).min(self.pool.capacity());
+        if self.held > 0 {
+            let permit = self.pool.acquire(self.call.caller.account(), self.held);
+            let message = "the node has no memory for another large range: read fewer at a time, and retry";
+            let overloaded = |_| error::of_gateway(Error::new(Reason::Overloaded, message));
+            self.permits.push(Box::pin(timeout_at(self.call.deadline(), permit)).await.map_err(overloaded)?);
+        }
+        Ok(())
+    }
+
+    /// Keeps the memory until `field` of the response is dropped.
+    pub fn attach(self, field: &mut Bytes) {
+        struct Counted {
+            field: Bytes,
+            _permits: Vec<Permit>,
+        }
+        impl AsRef<[u8]> for Counted {
+            fn as_ref(&self) -> &[u8] {
+                &self.field
+            }
+        }
+        if !self.permits.is_empty() {
+            *field = Bytes::from_owner(Counted { field: std::mem::take(field), _permits: self.permits });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_server::auth::Caller;
+    use flotilla_server::quota::ClientQuota;
+    use futures::FutureExt;
+
+    use super::*;
+
+    const MIB: usize = 1024 * 1024;
+
+    #[tokio::test(start_paused = true)]
+    async fn range_that_finds_the_pool_full_waits_without_memory_until_a_response_is_sent() {
+        let budget = MemoryBudget::default();
+        let used = || budget.pool(Share::Scripts).used();
+        let quota = ClientQuota::standalone();
+        let call = Call { caller: Caller::unrestricted(), quota, deadline: None, holder: None };
+        let [mut first, mut second] = [(); 2].map(|()| ListMemory::new(&budget, &call));
+        assert_eq!((first.grow_to(200 * MIB).ok(), second.grow_to(50 * MIB).ok()), (Some(true), Some(true)));
+        assert_eq!(second.grow_to(60 * MIB).ok(), Some(false));
+        let mut field = Bytes::from_static(b"key");
+        first.attach(&mut field);
+        let mut restart = Box::pin(second.restart());
+        assert!(restart.as_mut().now_or_never().is_none());
+        assert_eq!((used(), &field[..]), (400 * MIB, &b"key"[..]));
+        drop(field);
+        restart.await.expect("the memory is free");
+        assert_eq!(second.grow_to(256 * MIB).ok(), Some(true));
+        let refusal = second.grow_to(256 * MIB + 1).expect_err("the limit");
+        assert!(refusal.message().contains("256 MiB"), "{refusal}");
+        drop(second);
+        assert_eq!(used(), 0);
+    }
+}

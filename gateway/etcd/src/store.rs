@@ -1,0 +1,162 @@
+//! Sends one request to a keyspace.
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use flotilla_etcd_messages::keyspace::failure::Reason as Failed;
+use flotilla_etcd_messages::keyspace::{
+    CreateRequest, Empty, Keyspace, Request, Response, request, response,
+};
+use flotilla_etcd_messages::rpc::ResponseHeader;
+use flotilla_gateway::{Error, KeyspaceRead, Reason, Size};
+use flotilla_keyspace::Effect;
+use flotilla_proto::kv_v1::Consistency;
+use flotilla_proto::kv_v1::op::{self, KeyspaceOp};
+use flotilla_types::keys::DEFAULT_KEYSPACE;
+use prost::Message;
+use tonic::Status;
+
+use crate::error;
+use crate::server::EtcdServer;
+use crate::tenant::Tenant;
+
+/// The highest `bytes_max` of a page or of events that share a stream with gets and puts. A read with a
+/// higher one waits for its turn among the large requests of its connection.
+pub(crate) const SMALL_READ_BYTES_MAX: u32 = 96 * 1024;
+
+/// Returns why a request has failed, if it has.
+pub(crate) fn failure(response: &Response) -> Option<Failed> {
+    match &response.kind {
+        Some(response::Kind::Failure(failure)) => Some(failure.reason()),
+        _ => None,
+    }
+}
+
+/// Converts a failure into its status. Any other response has a keyspace.
+pub(crate) fn succeeded(tenant: &Tenant, response: Response) -> Result<Response, Status> {
+    match &response.kind {
+        Some(response::Kind::Failure(failure)) => Err(error::of_failure(&tenant.name, failure)),
+        _ if response.keyspace.is_none() => Err(error::malformed_response()),
+        _ => Ok(response),
+    }
+}
+
+impl EtcdServer {
+    /// Runs a request of a client. A write is applied at most once, and a read is linearizable.
+    pub(crate) async fn call(&self, tenant: &Tenant, kind: request::Kind) -> Result<Response, Status> {
+        succeeded(tenant, self.try_call(tenant, kind).await?)
+    }
+
+    /// Like [`Self::call`], but leaves a failure in the response.
+    pub(crate) fn try_call(
+        &self,
+        tenant: &Tenant,
+        kind: request::Kind,
+    ) -> impl Future<Output = Result<Response, Status>> {
+        self.try_call_with(tenant, kind, Consistency::Linearizable)
+    }
+
+    /// Like [`Self::try_call`], but a read has `consistency`.
+    pub(crate) async fn try_call_with(
+        &self,
+        tenant: &Tenant,
+        kind: request::Kind,
+        mut consistency: Consistency,
+    ) -> Result<Response, Status> {
+        let is_counted = !matches!(kind, request::Kind::Events(_) | request::Kind::Describe(_));
+        let request = Request { kind: Some(kind), is_copy: false };
+        let effect = flotilla_keyspace::effect(&request);
+        if effect != Effect::Reads {
+            tenant.check_write()?;
+        }
+        let convert = if effect == Effect::Reads { error::of_gateway } else { error::of_write };
+        let mut may_create = *tenant.name == *DEFAULT_KEYSPACE;
+        loop {
+            let response = self.send(tenant, &request, consistency).await.map_err(convert)?;
+            match failure(&response) {
+                // The replica may not have applied the creation, or that revision, yet.
+                Some(Failed::KeyspaceNotFound | Failed::Importing | Failed::FutureRevision)
+                    if consistency == Consistency::Stale =>
+                {
+                    consistency = Consistency::Linearizable;
+                    continue;
+                }
+                Some(Failed::KeyspaceNotFound) if std::mem::take(&mut may_create) => {
+                    Box::pin(self.create_default(tenant)).await?;
+                    continue;
+                }
+                Some(Failed::KeyspaceNotFound) => self.0.traffic.remove(&tenant.name),
+                _ if is_counted && response.keyspace.is_some() => {
+                    let counters = self.counters(tenant);
+                    let counter = if effect == Effect::Reads { &counters.reads } else { &counters.writes };
+                    counter.fetch_add(1, Ordering::Relaxed);
+                }
+                _ => {}
+            }
+            return Ok(response);
+        }
+    }
+
+    /// Returns the state of the tenant's keyspace.
+    pub(crate) async fn describe(
+        &self,
+        tenant: &Tenant,
+        consistency: Consistency,
+    ) -> Result<Keyspace, Status> {
+        let response = self.try_call_with(tenant, request::Kind::Describe(Empty {}), consistency).await?;
+        Ok(succeeded(tenant, response)?.keyspace.unwrap_or_default())
+    }
+
+    /// Returns the header for the keyspace in `response`.
+    pub(crate) fn header_of(&self, response: &Response) -> Option<ResponseHeader> {
+        response.keyspace.as_ref().map(|keyspace| self.header(keyspace))
+    }
+
+    /// Sends `request` as it is: it creates nothing and counts no traffic. The caller must check the user's
+    /// permissions.
+    pub(crate) async fn send(
+        &self,
+        tenant: &Tenant,
+        request: &Request,
+        consistency: Consistency,
+    ) -> Result<Response, Error> {
+        if let Err(failure) = flotilla_keyspace::validate(request) {
+            return Ok(Response { keyspace: None, kind: Some(response::Kind::Failure(failure)) });
+        }
+        let effect = match flotilla_keyspace::effect(request) {
+            Effect::Reads => op::Effect::Reads,
+            Effect::Removes => op::Effect::Removes,
+            Effect::Adds => op::Effect::Adds,
+        };
+        let bytes_max = match &request.kind {
+            Some(request::Kind::Page(page)) => page.bytes_max,
+            Some(request::Kind::Events(events)) => events.bytes_max,
+            _ => 0,
+        };
+        let size = if bytes_max > SMALL_READ_BYTES_MAX { Size::Large } else { Size::Small };
+        let request = request.encode_to_vec().into();
+        let op = KeyspaceOp { key: tenant.key.clone(), request, effect: effect.into() };
+        let encoded = self.gateway().keyspace(&tenant.call, op, KeyspaceRead { consistency, size }).await?;
+        Response::decode(encoded).map_err(|error| {
+            Error::new(Reason::OutcomeUnknown, format!("the keyspace's response is malformed: {error}"))
+        })
+    }
+
+    /// Creates the keyspace `default`, unless another call has done so.
+    async fn create_default(&self, tenant: &Tenant) -> Result<(), Status> {
+        let random = &self.gateway().env().random;
+        let generation = u128::from(random.next_u64().max(1)) << 64 | u128::from(random.next_u64());
+        let generation = Bytes::copy_from_slice(&generation.to_be_bytes());
+        let create = request::Kind::Create(CreateRequest { generation, ..CreateRequest::default() });
+        let request = Request { kind: Some(create), is_copy: false };
+        match self.send(tenant, &request, Consistency::Linearizable).await {
+            Ok(response) if failure(&response) == Some(Failed::KeyspaceExists) => Ok(()),
+            Ok(response) => succeeded(tenant, response).map(drop),
+            // Whatever became of the creation, the client's own request has had no effect.
+            Err(error) if error.is_outcome_unknown() => {
+                Err(error::refused(tonic::Code::Unavailable, error.message))
+            }
+            Err(error) => Err(error::of_gateway(error)),
+        }
+    }
+}
