@@ -19,6 +19,7 @@
 //! and every wait is bounded.
 
 mod export;
+mod keyspaces;
 pub mod logging;
 mod metrics;
 mod node;

@@ -41,6 +41,7 @@ pub fn render(view: &ClusterView, health: &Health) -> Value {
         "finished_moves": finished,
         "freezes": health.freezes,
         "backups": view.backups.as_ref().map(super::backups::json),
+        "etcd": view.keyspaces,
         "nodes": view.nodes.iter().map(|probed| node(view, probed)).collect::<Vec<_>>(),
     })
 }

@@ -2,6 +2,7 @@
 
 pub mod backups;
 mod json;
+mod keyspaces;
 mod text;
 
 use anyhow::Result;

@@ -10,7 +10,7 @@ use flotilla_proto::duration::format_time;
 use flotilla_proto::format;
 use flotilla_proto::kv_v1::{DiskStatus, MoveProgress, ScrubStatus};
 
-use super::backups;
+use super::{backups, keyspaces};
 use crate::ctl::replicas::pending_group_change;
 use crate::ctl::show;
 use crate::table::{self, format_bytes, format_ranges, table};
@@ -36,6 +36,7 @@ pub fn render(view: &ClusterView, health: &Health) -> String {
     text.extend(transaction_line(&health.groups));
     text.extend(view.backups.iter().map(backups::text));
     text.extend(view.registry.recoveries.iter().map(crate::recover::show::recovery_text));
+    text.extend(view.keyspaces.iter().map(keyspaces::text));
     if !health.moves.is_empty() {
         text += &format!("\n{}", active_moves_table(&health.moves));
     }

@@ -23,14 +23,16 @@ use flotilla_proto::kv_v1::{
     CompactRequest, CompactResponse, GetDigestRequest, GetDigestResponse, GetStatusRequest, GetStatusResponse,
 };
 use flotilla_proto::migration_v1::{GetBackupsRequest, GetBackupsResponse};
+use flotilla_proto::monitor_v1::GetKeyspacesRequest;
 use flotilla_proto::relay::RELAY_METADATA;
 use flotilla_types::ClusterId;
-use futures::future::{BoxFuture, join, join_all};
+use flotilla_types::cluster_version::THIRD;
+use futures::future::{BoxFuture, join_all, join3};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
-use crate::health::{ClusterView, ProbedNode};
+use crate::health::{ClusterView, KeyspaceReport, ProbedNode};
 
 /// The lowest expected rate at which a node scans a replica for its digest.
 const DIGEST_BYTES_PER_SECOND_MIN: u64 = 5_000_000;
@@ -209,14 +211,26 @@ impl Prober {
         })
     }
 
-    /// Adds the status of the scheduler and of the backups to `view`, in one round of calls. Each stays
-    /// `None` if the controller cannot supply it or the caller may not see it.
+    /// Adds the status of the scheduler, the backups and the keyspaces to `view`, in one round of calls. Each
+    /// stays `None` if no node can supply it or the caller may not see it.
     pub fn add_details<'a>(&'a self, view: &'a mut ClusterView) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let (scheduler, backups) = Box::pin(join(self.scheduler(view), self.backups(view))).await;
+            let calls = join3(self.scheduler(view), self.backups(view), self.keyspaces(view));
+            let (scheduler, backups, keyspaces) = Box::pin(calls).await;
             view.scheduler = scheduler;
             view.backups = backups;
+            view.keyspaces = keyspaces;
         })
+    }
+
+    async fn keyspaces(&self, view: &ClusterView) -> Option<KeyspaceReport> {
+        view.config.as_ref().filter(|config| config.cluster_version >= THIRD)?;
+        let ask = async |probed: &ProbedNode| {
+            let call = self.connect(&probed.address, None).ok()?.call(GetKeyspacesRequest {});
+            self.with_timeout(&probed.address, self.rpc_timeout, call).await.ok()
+        };
+        let responses = join_all(view.nodes.iter().filter(|probed| probed.status.is_ok()).map(ask)).await;
+        Some(KeyspaceReport::combine(&Vec::from_iter(responses.into_iter().flatten())))
     }
 
     async fn scheduler(&self, view: &ClusterView) -> Option<GetSchedulerStatusResponse> {

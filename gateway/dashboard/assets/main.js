@@ -9,6 +9,7 @@ import { groups } from "./groups.js";
 import { applyTheme, header } from "./header.js";
 import { clusterState, disconnected, health } from "./health.js";
 import { keys, openKeys } from "./keys.js";
+import { keyspaces } from "./keyspaces.js";
 import { login } from "./login.js";
 import { moves, recordArrivals } from "./moves.js";
 import { nodes } from "./nodes.js";
@@ -52,6 +53,7 @@ function overviewPage(overview) {
     scheduler(overview),
     nodes(overview),
     groups(overview),
+    keyspaces(overview),
     recentEvents(overview),
   ];
 }

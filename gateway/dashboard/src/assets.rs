@@ -32,6 +32,7 @@ const FILES: &[(&str, &str)] = files![
     "key-value.js",
     "key-watch.js",
     "keys.js",
+    "keyspaces.js",
     "layout.css",
     "login.js",
     "main.js",

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::{Extension, Json, State};
 use axum::response::{IntoResponse, Response};
 use flotilla_admin::health::{
-    ActiveMove, ClusterView, GroupHealth, HotShard, ProbedNode, Problem, ShardHealth, assess,
+    ActiveMove, ClusterView, GroupHealth, HotShard, KeyspaceReport, ProbedNode, Problem, ShardHealth, assess,
 };
 use flotilla_gateway::Error;
 use flotilla_gateway::http::ApiError;
@@ -20,6 +20,9 @@ use crate::Dashboard;
 use crate::collector::Collection;
 use crate::databases::readable_prefixes;
 use crate::traffic::{Point, rounded};
+
+/// The most etcd keyspaces that the page lists.
+const KEYSPACES_MAX: usize = 100;
 
 #[derive(Serialize)]
 struct Overview<'a> {
@@ -41,6 +44,8 @@ struct Overview<'a> {
     hot_shards: &'a [HotShard],
     scheduler: Value,
     traffic: &'a [Point],
+    /// Only for admins and monitoring users.
+    keyspaces: Option<KeyspaceReport>,
     /// Only for admins, because events and migrations quote paths, errors and the locations of backups.
     events: Option<Vec<Value>>,
     migrations: Option<Value>,
@@ -77,6 +82,7 @@ fn render(dashboard: &Dashboard, caller: &Caller, collection: &Collection) -> Re
     let redacted = (!admin).then(|| {
         let mut view = collection.view.clone();
         dashboard.host.redact(&mut view);
+        view.keyspaces = view.keyspaces.filter(|_| caller.may_monitor());
         view
     });
     let view = redacted.as_ref().unwrap_or(&collection.view);
@@ -106,6 +112,7 @@ fn render(dashboard: &Dashboard, caller: &Caller, collection: &Collection) -> Re
         hot_shards: &health.hot_shards,
         scheduler: scheduler(view),
         traffic: &collection.traffic,
+        keyspaces: view.keyspaces.as_ref().map(|report| report.summary(KEYSPACES_MAX)),
         events: admin.then(|| events.collect()),
         migrations: admin.then(|| dashboard.host.migrations()),
         schedule: view.backups.as_ref().filter(|_| admin).and_then(schedule),

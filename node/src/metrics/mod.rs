@@ -5,9 +5,11 @@
 //! `prometheus-client`. Nothing runs between scrapes, and a removed replica leaves no series behind.
 //!
 //! The number of series depends only on the number of replicas and their members. No label may have a shard,
-//! a key, a user or an address as its value. The one exception counts the oversized Redis requests by user.
+//! a key, a user or an address as its value. The exceptions are the oversized Redis requests of each user,
+//! and a bounded number of etcd keyspaces.
 
 mod cuts;
+mod keyspaces;
 mod memory;
 mod migrations;
 mod node;
@@ -34,6 +36,7 @@ use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
 use prometheus_client::registry::Registry;
 
 use self::page::Page;
+use crate::keyspaces::KeyspaceMonitor;
 
 /// The media type of the page. Every scraper accepts this format, and `promtool` accepts no other.
 pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
@@ -44,14 +47,29 @@ pub struct Sources {
     pub gateway: GatewayMetrics,
     /// `None` if the node has no Redis port.
     pub redis: Option<Arc<RedisMetrics>>,
+    /// `None` if the node has no etcd port.
+    pub etcd: Option<Arc<RequestMetrics>>,
+    pub keyspaces: KeyspaceMonitor,
     pub migrations: MigrationMetrics,
 }
 
-/// The registry of one node. Cheap to clone.
+/// Who reads the page.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Audience {
+    /// Possibly a tenant, who must not learn of other tenants' keyspaces.
+    AnyUser,
+    /// An admin, or a user with the role `monitor`.
+    Monitor,
+}
+
+/// The metrics of one node. Cheap to clone.
 #[derive(Clone)]
-pub struct Metrics {
-    registry: Arc<Registry>,
-    requests: Arc<RequestMetrics>,
+pub struct Metrics(Arc<Sources>);
+
+#[derive(Debug)]
+struct Scrape {
+    sources: Arc<Sources>,
+    audience: Audience,
 }
 
 /// The requests that this node's replicas have answered since it started, without redirects.
@@ -67,42 +85,48 @@ pub struct Traffic {
 
 impl Metrics {
     pub fn new(sources: Sources) -> Self {
-        let mut registry = Registry::default();
-        let requests = sources.context.request_metrics.clone();
-        registry.register_collector(Box::new(sources));
-        Self { registry: Arc::new(registry), requests }
+        Self(Arc::new(sources))
     }
 
     /// Returns the page in the Prometheus text format. It costs as much as a full status report, so the
     /// caller should hold a permit for `Work::Report`.
-    pub fn render(&self) -> String {
+    pub fn render(&self, audience: Audience) -> String {
+        let mut registry = Registry::default();
+        registry.register_collector(Box::new(Scrape { sources: self.0.clone(), audience }));
         let mut page = String::new();
-        flotilla_raft_store::blocking(|| prometheus_text::encode(&mut page, &self.registry))
+        flotilla_raft_store::blocking(|| prometheus_text::encode(&mut page, &registry))
             .expect("writing to a string cannot fail");
         page
     }
 
     /// Returns the totals of the requests. It only loads atomics.
     pub fn traffic(&self) -> Traffic {
+        let requests = &self.0.context.request_metrics;
         let mut traffic = Traffic::default();
         for operation in Operation::ALL {
             let is_read = matches!(operation, Operation::Get | Operation::Scan);
             let durations = if is_read { &mut traffic.reads } else { &mut traffic.writes };
-            durations.merge(&self.requests.durations(operation));
+            durations.merge(&requests.durations(operation));
             let failures = Outcome::ALL.into_iter().filter(|outcome| outcome.is_failure());
-            traffic.failed += failures.map(|outcome| self.requests.count(operation, outcome)).sum::<u64>();
+            traffic.failed += failures.map(|outcome| requests.count(operation, outcome)).sum::<u64>();
         }
         traffic
     }
 }
 
-impl Collector for Sources {
+impl Collector for Scrape {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        self.sources.encode(&mut Page::new(encoder), self.audience)
+    }
+}
+
+impl Sources {
+    fn encode(&self, page: &mut Page<'_>, audience: Audience) -> fmt::Result {
         // Prometheus compares this reading with the start of the scrape, so it precedes the slow parts.
         let now_ms = self.context.store.clock_ms();
         let report = self.context.full_status(None);
-        let page = &mut Page::new(encoder);
-        requests::encode(page, &self.context.request_metrics, &self.gateway, self.redis.as_deref())?;
+        requests::encode(page, self)?;
+        keyspaces::encode(page, &self.keyspaces, audience)?;
         transactions::encode(page, &self.context.transactions)?;
         // A node without a certificate has no users to count.
         if report.certificate_expires_ms.is_some() {

@@ -2,22 +2,17 @@
 
 use std::fmt;
 
-use flotilla_gateway::GatewayMetrics;
 use flotilla_redis::RedisMetrics;
 use flotilla_server::metrics::{Operation, Outcome, RequestMetrics};
 
+use super::Sources;
 use super::page::{Page, label};
 
 /// Every possible series exists from the start, because `rate()` does not see a counter's first increment.
-pub fn encode(
-    page: &mut Page<'_>,
-    replicas: &RequestMetrics,
-    gateway: &GatewayMetrics,
-    redis: Option<&RedisMetrics>,
-) -> fmt::Result {
-    encode_replicas(page, replicas)?;
-    encode_gateway(page, gateway, redis)?;
-    redis.map_or(Ok(()), |redis| encode_redis(page, redis))
+pub fn encode(page: &mut Page<'_>, sources: &Sources) -> fmt::Result {
+    encode_replicas(page, &sources.context.request_metrics)?;
+    encode_gateway(page, sources)?;
+    sources.redis.as_ref().map_or(Ok(()), |redis| encode_redis(page, redis))
 }
 
 fn encode_replicas(page: &mut Page<'_>, requests: &RequestMetrics) -> fmt::Result {
@@ -72,19 +67,20 @@ fn encode_redis(page: &mut Page<'_>, redis: &RedisMetrics) -> fmt::Result {
     )
 }
 
-fn encode_gateway(
-    page: &mut Page<'_>,
-    gateway: &GatewayMetrics,
-    redis: Option<&RedisMetrics>,
-) -> fmt::Result {
+fn encode_gateway(page: &mut Page<'_>, Sources { gateway, redis, etcd, .. }: &Sources) -> fmt::Result {
     let is_http = |operation| operation != Operation::CompareAndSet;
     let grpc = Operation::ALL.map(|operation| ("grpc", operation, &*gateway.grpc));
     let http = Operation::ALL.map(|operation| ("http", operation, &*gateway.http));
     let http = http.into_iter().filter(|(_, operation, _)| is_http(*operation));
     let redis = Operation::ALL.into_iter().filter_map(|operation| {
-        Some(("redis", operation, redis.filter(|redis| redis.has_operation(operation))?.requests()))
+        Some(("redis", operation, redis.as_ref().filter(|redis| redis.has_operation(operation))?.requests()))
     });
-    let all: Vec<_> = grpc.into_iter().chain(http).chain(redis).collect();
+    let is_etcd = |operation: &Operation| {
+        !matches!(operation, Operation::Append | Operation::CompareAndSet | Operation::Increment)
+    };
+    let etcd =
+        Operation::ALL.into_iter().filter(is_etcd).filter_map(|it| Some(("etcd", it, etcd.as_deref()?)));
+    let all: Vec<_> = grpc.into_iter().chain(http).chain(redis).chain(etcd).collect();
     page.counters(
         "flotilla_gateway_requests_total",
         "Requests of the gateway's users.",

@@ -21,7 +21,7 @@ use tonic::body::Body;
 
 use super::cross_site::{self, AllowedHosts};
 use super::health::Health;
-use crate::metrics::Metrics;
+use crate::metrics::{Audience, Metrics};
 
 /// The largest JSON request body, which holds a URL and a few numbers. The gateway has its own limit.
 const BODY_BYTES_MAX: usize = 64 * 1024;
@@ -65,7 +65,11 @@ pub async fn bind(
     let routes = Routes::from_service(router.with_state::<()>(()));
     let access = context.access.clone();
     let refuse = |error: ApiError| respond(error.into_response().map(Body::new));
+    let etcd_advice = format!("wrong port: {}", super::wrong_port::etcd_advice(&context.identity));
     let admitted = Routes::from_fn(move |request| {
+        if request.uri().path() == "/version" || request.uri().path().starts_with("/v3") {
+            return refuse(ApiError::new(StatusCode::NOT_FOUND, "NOT_FOUND", etcd_advice.clone()));
+        }
         if let Err(error) = cross_site::check(&hosts, &request) {
             return refuse(error);
         }
@@ -97,8 +101,10 @@ async fn readyz(
 
 async fn metrics(
     State(server): State<HttpServer>,
+    Extension(caller): Extension<flotilla_server::auth::Caller>,
     Extension(quota): Extension<ClientQuota>,
 ) -> impl IntoResponse {
+    let audience = if caller.may_monitor() { Audience::Monitor } else { Audience::AnyUser };
     let _permit = quota.permit(Work::Report).await;
-    ([(CONTENT_TYPE, crate::metrics::CONTENT_TYPE)], server.metrics.render())
+    ([(CONTENT_TYPE, crate::metrics::CONTENT_TYPE)], server.metrics.render(audience))
 }

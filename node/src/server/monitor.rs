@@ -7,21 +7,23 @@ use flotilla_node_data::NodeContext;
 use flotilla_proto::monitor_v1::monitor_service_server::MonitorService;
 use flotilla_proto::monitor_v1::{
     GetActivityRequest, GetActivityResponse, GetDiagnosticsRequest, GetDiagnosticsResponse,
-    GetLogFilterRequest, LogFilter, SetLogFilterRequest,
+    GetKeyspacesRequest, GetKeyspacesResponse, GetLogFilterRequest, LogFilter, SetLogFilterRequest,
 };
 use flotilla_server::auth::{Caller, audit};
 use serde_json::json;
 use tonic::{Request, Response, Status};
 
 use super::dashboard::TrafficHistory;
+use crate::keyspaces::KeyspaceMonitor;
 use crate::logging::{self, Logger};
-use crate::metrics::Metrics;
+use crate::metrics::{Audience, Metrics};
 
 /// Serves `MonitorService`.
 pub struct MonitorHandler {
     pub context: Arc<NodeContext>,
     pub traffic: TrafficHistory,
     pub metrics: Metrics,
+    pub keyspaces: KeyspaceMonitor,
 }
 
 fn logger() -> Result<&'static Logger, Status> {
@@ -54,9 +56,22 @@ impl MonitorService for MonitorHandler {
         let _permit = quota.permit(flotilla_server::quota::Work::Report).await;
         Ok(Response::new(GetDiagnosticsResponse {
             settings: format!("{:#}\n", describe(&self.context.options)),
-            metrics: self.metrics.render(),
+            metrics: self.metrics.render(Audience::Monitor),
             log: logging::logger().map(|log| log.recent_lines()).unwrap_or_default(),
         }))
+    }
+
+    async fn get_keyspaces(
+        &self,
+        request: Request<GetKeyspacesRequest>,
+    ) -> Result<Response<GetKeyspacesResponse>, Status> {
+        // A denial would reach the audit log of every node whenever an ordinary user runs `flotilla status`.
+        if !Caller::of(&request)?.may_monitor() {
+            return Ok(Response::new(GetKeyspacesResponse::default()));
+        }
+        let quota = flotilla_server::quota::ClientQuota::of(&request)?;
+        let _permit = quota.permit(flotilla_server::quota::Work::Report).await;
+        Ok(Response::new(self.keyspaces.report()))
     }
 
     async fn get_log_filter(&self, _: Request<GetLogFilterRequest>) -> Result<Response<LogFilter>, Status> {
@@ -91,6 +106,8 @@ fn describe(options: &NodeOptions) -> serde_json::Value {
         "http": options.http,
         "redis": options.redis,
         "redis_advertise": options.redis_advertise,
+        "etcd": options.etcd,
+        "etcd_advertise": options.etcd_advertise,
         "controllers": controllers,
         "zone": options.zone,
         "secure": options.enforce_access,

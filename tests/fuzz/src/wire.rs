@@ -215,6 +215,8 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<export_v1::RenewResponse>(),
     message_kind::<export_v1::StepRequest>(),
     message_kind::<export_v1::StepResponse>(),
+    message_kind::<monitor_v1::GetKeyspacesRequest>(),
+    message_kind::<monitor_v1::GetKeyspacesResponse>(),
 ];
 
 const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {

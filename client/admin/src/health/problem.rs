@@ -137,6 +137,10 @@ kinds! {
     DeletionForbidden "deletion_forbidden" Warning true;
     /// A user holds nearly all of its share of a resource. Other users are still served.
     ShareExhausted "share_exhausted" Warning true;
+    /// An etcd keyspace has reached its quota. Other keyspaces are still served.
+    KeyspaceFull "keyspace_full" Warning true;
+    /// An etcd keyspace uses 80% of its quota.
+    KeyspaceNearlyFull "keyspace_nearly_full" Warning true;
     /// A group has been refusing writes at one of its limits for several seconds.
     WritesRefused "writes_refused" Warning true;
     /// A user's Redis request has recently failed at a limit on its size or its time.

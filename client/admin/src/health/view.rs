@@ -10,6 +10,7 @@ use flotilla_proto::migration_v1::GetBackupsResponse;
 /// The time that a program which polls the cluster lets pass for each node.
 const POLL_DELAY_PER_NODE: Duration = Duration::from_millis(10);
 
+use crate::health::KeyspaceReport;
 use crate::probe::FailedCall;
 
 /// The result of querying one node.
@@ -45,6 +46,8 @@ pub struct ClusterView {
     /// The state of the backups, or `None` if it was not requested, was denied, or no controller replica
     /// responded.
     pub backups: Option<GetBackupsResponse>,
+    /// The etcd keyspaces, or `None` if they were not requested. It is empty unless the caller may see them.
+    pub keyspaces: Option<KeyspaceReport>,
 }
 
 impl ClusterView {

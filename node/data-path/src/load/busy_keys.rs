@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use flotilla_proto::kv_v1::BusyKey;
 use flotilla_types::ShardId;
-use flotilla_types::keys::split_database;
+use flotilla_types::keys::{keyspace_name, split_database};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -73,7 +73,8 @@ impl KeySample {
     #[cold]
     fn insert(&self, shard: ShardId, key: &[u8], weight: u32) {
         // A page of a Redis collection is left out. Each command also uses the collection's own key.
-        let Some((database, name)) = split_database(key) else { return };
+        let keyspace = keyspace_name(key).map(|name| [b"etcd keyspace ", name].concat());
+        let Some((database, name)) = split_database(keyspace.as_deref().unwrap_or(key)) else { return };
         let mut hasher = DefaultHasher::new();
         key.hash(&mut hasher);
         let name = name[..name.len().min(NAME_BYTES_MAX + 1)].into();
@@ -125,7 +126,7 @@ fn busiest_of_shard(mut keys: Vec<Tally<'_>>) -> Vec<BusyKey> {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::keys::{database_key, page_key};
+    use flotilla_types::keys::{database_key, keyspace_key, page_key};
     use flotilla_types::slot_of_key;
 
     use super::*;
@@ -150,6 +151,12 @@ mod tests {
         assert_eq!([list, escaped], ["list", r#"a\n\xff\""#]);
         tokio::time::advance(WINDOW).await;
         assert_eq!(sample.busiest(), []);
+    }
+
+    #[test]
+    fn keyspace_is_named() {
+        let found = run(&KeySample::default(), |_| keyspace_key(b"shop").into());
+        assert_eq!(found, [(0, "etcd keyspace shop".to_owned(), 100)]);
     }
 
     #[test]

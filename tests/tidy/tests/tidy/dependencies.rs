@@ -56,7 +56,7 @@ const PRODUCT: &[(&str, &str)] = &[
     (
         "node",
         "types resources env proto server client admin gateway redis etcd dashboard raft-store shardkv shardctrler \
-         cloud-migration dump objstore etcd-messages node-base node-data node-backup node-control",
+         cloud-migration dump objstore etcd-messages keyspace node-base node-data node-backup node-control",
     ),
     ("cli", "types resources env proto etcd-messages client admin node cloud-migration dump objstore"),
 ];
