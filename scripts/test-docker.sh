@@ -33,8 +33,8 @@ start() {
         expect 0 docker inspect --format '{{.State.ExitCode}}' "$NAME"
         docker rm "$NAME" >/dev/null
     fi
-    docker run --detach --name "$NAME" --volume "$NAME:/var/lib/flotilla" --publish 127.0.0.1:7201:7201 "$@" "$IMAGE" \
-        >/dev/null
+    docker run --detach --name "$NAME" --volume "$NAME:/var/lib/flotilla" --publish 127.0.0.1:7201:7201 \
+        --publish 127.0.0.1:7501:7501 "$@" "$IMAGE" >/dev/null
     docker exec "$NAME" flotilla put started yes
     for _ in {1..60}; do
         [ "$(docker inspect --format '{{.State.Health.Status}}' "$NAME")" != healthy ] || return 0
@@ -44,6 +44,9 @@ start() {
 }
 
 get() { curl --silent --show-error --noproxy '*' "$@"; }
+
+# etcd PORT METHOD: calls the etcd API with the key "a", and prints the revision.
+etcd() { get --data '{"key": "YQ=="}' "http://localhost:$1/v3/kv/$2" | sed -E 's/.*"header":[^}]*"revision":"([0-9]+)".*/\1/'; }
 
 echo "=== one secure node"
 start
@@ -60,6 +63,7 @@ echo "=== the same volume without TLS"
 start --env FLOTILLA_INSECURE=true
 expect hello get http://localhost:7201/v1/kv/greeting
 expect hello docker exec "$NAME" flotilla get greeting
+expect 2 etcd 7501 put
 docker rm --force "$NAME" >/dev/null
 
 echo "=== flotilla up"
@@ -68,7 +72,9 @@ docker run --rm "$IMAGE" up --detach >/dev/null
 echo "=== Docker Compose"
 docker compose up --wait
 docker compose exec -T node1 flotilla put --timeout 2s greeting hello
+expect 2 etcd 7501 put
 docker compose down
 docker compose up --wait
+expect 2 etcd 7503 range
 expect hello get http://localhost:7203/v1/kv/greeting
 echo "test-docker: all passed"

@@ -17,8 +17,8 @@ COPY deploy/docker/flotilla /usr/local/bin/
 USER 10001:10001
 WORKDIR /var/lib/flotilla
 VOLUME /var/lib/flotilla
-# Clients (gRPC), HTTP, Redis, and other nodes.
-EXPOSE 7101 7201 7301 7401
+# Clients (gRPC), HTTP, Redis, other nodes, and etcd.
+EXPOSE 7101 7201 7301 7401 7501
 HEALTHCHECK --interval=5s --timeout=5s --start-period=1m CMD \
     curl -fsk --noproxy '*' https://127.0.0.1:7201/readyz || curl -fsS --noproxy '*' http://127.0.0.1:7201/readyz
 ENTRYPOINT ["flotilla"]

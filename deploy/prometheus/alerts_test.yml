@@ -556,6 +556,25 @@ tests:
           - {labels: '{alertname="FlotillaMemoryHigh", severity="warning", instance="c"}', value: 1}
           - {labels: '{alertname="FlotillaOpenFilesHigh", severity="warning", instance="b"}', value: 1}
 
+  - name: a used-up quota is reported, also if the keyspace's leader changes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="flotilla", instance="a"}', values: '1x600'}
+      - {series: 'flotilla_keyspaces{job="flotilla", instance="a", state="ok"}', values: '9x20'}
+      - {series: 'flotilla_keyspaces{job="flotilla", instance="a", state="full"}', values: '1 0x19'}
+      - {series: 'flotilla_keyspaces{job="flotilla", instance="b", state="full"}', values: '0 1 1 0x17'}
+      - {series: 'flotilla_keyspaces{job="flotilla", instance="b", state="nearly_full"}', values: '2x20'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="FlotillaKeyspaceFull", severity="critical"}', value: 1}
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="FlotillaKeyspaceNearlyFull", severity="warning"}', value: 1}
+
   - name: dropped log lines are reported
     interval: 1m
     input_series:

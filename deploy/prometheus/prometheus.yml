@@ -18,5 +18,5 @@ scrape_configs:
     tls_config:
       ca_file: flotilla-ca.crt
     authorization:
-      # The token that `flotilla user add prometheus` prints. The user needs no role.
+      # The token that `flotilla user add prometheus --role monitor` prints.
       credentials_file: flotilla-token

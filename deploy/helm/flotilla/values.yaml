@@ -47,6 +47,10 @@ redis:
   # Serve the Redis protocol on port 7301.
   enabled: true
 
+etcd:
+  # Serve the etcd API on port 7501.
+  enabled: true
+
 # A job that creates the cluster and its first groups. It changes nothing in an existing cluster.
 init:
   enabled: true

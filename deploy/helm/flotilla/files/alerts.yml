@@ -252,6 +252,24 @@ groups:
           summary: The disk of {{ $labels.instance }} will be full within a day at the current rate.
           runbook: Add space or nodes. flotilla_node_storage_bytes shows whether Flotilla is what grows.
 
+      - alert: FlotillaKeyspaceFull
+        expr: sum by (job) (flotilla_keyspaces{state="full"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} etcd keyspaces have reached their quotas, and refuse puts."
+          runbook: >-
+            `flotilla status` names them. Delete keys, or raise a quota with `flotilla etcd quota NAME SIZE`. Puts
+            then succeed again by themselves.
+
+      - alert: FlotillaKeyspaceNearlyFull
+        expr: sum by (job) (flotilla_keyspaces{state="nearly_full"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} etcd keyspaces use 80% of their quotas."
+          runbook: "`flotilla status` names them. Delete keys, or raise a quota with `flotilla etcd quota NAME SIZE`."
+
       - alert: FlotillaDiskSlow
         expr: |
           histogram_quantile(0.5,

@@ -366,6 +366,12 @@ finish() {
         >/dev/null; then
         flotilla user add prometheus --no-token
     fi
+    # This role lets Prometheus see each etcd keyspace. One that exists may have grants of the operator's.
+    if [[ $USERS == *prometheus* ]] && ! flotilla role list --json | jq -e 'any(.roles[]; .name == "monitor")' \
+        >/dev/null; then
+        flotilla role add monitor
+        flotilla user grant prometheus monitor
+    fi
 }
 
 command -v jq >/dev/null || fail "the image is older than this chart; set image.tag to a newer one"

@@ -14,6 +14,9 @@ spec:
         {{- if .Values.redis.enabled }}
         - port: 7301
         {{- end }}
+        {{- if (.Values.etcd).enabled }}
+        - port: 7501
+        {{- end }}
     - ports:
         - port: 7401
       from:

@@ -15,6 +15,9 @@ spec:
     {{- if .Values.redis.enabled }}
     - {name: redis, port: 7301, targetPort: redis}
     {{- end }}
+    {{- if (.Values.etcd).enabled }}
+    - {name: etcd, port: 7501, targetPort: etcd}
+    {{- end }}
     - {name: peer, port: 7401, targetPort: peer}
 ---
 # The address for clients. It leads to the nodes that are ready.
@@ -36,4 +39,7 @@ spec:
     - {name: http, port: 7201, targetPort: http}
     {{- if .Values.redis.enabled }}
     - {name: redis, port: 7301, targetPort: redis}
+    {{- end }}
+    {{- if (.Values.etcd).enabled }}
+    - {name: etcd, port: 7501, targetPort: etcd}
     {{- end }}

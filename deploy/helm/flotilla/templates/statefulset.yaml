@@ -117,6 +117,10 @@ spec:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
             - name: FLOTILLA_LOG
               value: {{ .Values.log.filter | quote }}
+            {{- if (.Values.etcd).enabled }}
+            # An image of 0.2.0 would refuse the flag, but ignores the variable.
+            - {name: FLOTILLA_ETCD, value: "{{ .Values.listenAddress }}:7501"}
+            {{- end }}
             # For `kubectl exec POD -- flotilla ...`. A node's certificate has the rights of an admin.
             - {name: FLOTILLA_ENDPOINTS, value: "$(POD_NAME).{{ $domain }}:7101"}
             {{- if .Values.tls.enabled }}
@@ -139,6 +143,9 @@ spec:
             - {name: http, containerPort: 7201}
             {{- if .Values.redis.enabled }}
             - {name: redis, containerPort: 7301}
+            {{- end }}
+            {{- if (.Values.etcd).enabled }}
+            - {name: etcd, containerPort: 7501}
             {{- end }}
             - {name: peer, containerPort: 7401}
           # Recovering a large Raft log after a crash may take minutes.

@@ -61,6 +61,10 @@ default = render()
 assert "--scrub-bytes-per-second=50000000" in arguments(
     render("--set-json", 'settings={"scrub-bytes-per-second":50000000}')
 )
+for values, count in (("etcd.enabled=true", 5), ("etcd.enabled=false", 0), ("etcd=null", 0)):
+    # The pod's port and variable, both services and the network policy. `--reuse-values` of 0.2.0 has no `etcd`.
+    assert json.dumps(render("--set", values)).count("7501") == count, values
+assert not any("etcd" in it for it in arguments(default)), "an image of 0.2.0 would not start"
 assert all("-init-" not in manifest["metadata"]["name"] for manifest in render("--set", "init.enabled=false"))
 assert pod(default) == pod(render("--set", "replicas=16")), "scaling would restart the nodes"
 # Kubernetes refuses to change the template of a job.

@@ -86,6 +86,10 @@ def check_security(hosts):
     assert "401" in attempt("curl", "--fail", "--cacert", ca, "https://db2:7201/metrics").stderr
     assert "<html" in run("curl", "--fail", "--cacert", ca, "https://db1:7201/")
     assert redis_reply("db3", 7301, ca).startswith("-NOAUTH")
+    put = ("--cacert", ca, "--data", '{"key": "YQ=="}', "https://db2:7501/v3/kv/put")
+    assert attempt("curl", "--fail", *put).returncode == 22, "the etcd port serves anyone"
+    root = ("--cert", ADMIN / "certs/client-root.crt", "--key", ADMIN / "certs/client-root.key")
+    assert '"revision":"2"' in run("curl", "--fail", *root, *put)
     for node, host in enumerate(hosts, 1):
         assert Path(f"/proc/{pid(host)}").stat().st_uid != 0, "the node runs as root"
         keys = list((host.root / "etc/flotilla/certs").glob("*.key"))
