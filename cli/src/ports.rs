@@ -11,8 +11,9 @@ use flotilla_node::PEER_PORT_OFFSET;
 use crate::exit;
 
 /// Node `i` serves gRPC on the base port plus `i`, and HTTP this many ports higher. The Redis ports are in a
-/// third range of the same size, and the peer ports in the fourth.
+/// third range of the same size, the peer ports in the fourth, and the etcd ports in the fifth.
 const LISTENER_PORT_STRIDE: u16 = 100;
+const ETCD_PORT_OFFSET: u16 = 4 * LISTENER_PORT_STRIDE;
 /// The maximum number of nodes. With more, the gRPC and HTTP port ranges would overlap.
 pub const NODES_MAX: u32 = LISTENER_PORT_STRIDE as u32 - 1;
 /// The timeout for asking the process on an occupied port whether it is a Flotilla node.
@@ -39,11 +40,13 @@ pub struct Ports {
     pub redis: SocketAddr,
     /// The gRPC address for other nodes.
     pub peer: SocketAddr,
+    /// The address for etcd clients.
+    pub etcd: SocketAddr,
 }
 
 /// Returns the largest base port for which all port ranges of `nodes` nodes fit below 65536.
 pub const fn base_port_max(nodes: u32) -> u32 {
-    u16::MAX as u32 - PEER_PORT_OFFSET as u32 - nodes
+    u16::MAX as u32 - ETCD_PORT_OFFSET as u32 - nodes
 }
 
 /// Returns the addresses of `node`. `base` must be at most [`base_port_max`], which `up` checks at creation.
@@ -57,13 +60,14 @@ pub fn for_node(base: u16, node: u32) -> Ports {
         http: address_at(LISTENER_PORT_STRIDE),
         redis: address_at(2 * LISTENER_PORT_STRIDE),
         peer: address_at(PEER_PORT_OFFSET),
+        etcd: address_at(ETCD_PORT_OFFSET),
     }
 }
 
 /// Fails if a port of `node` is in use. If a Flotilla node is using it, the error names that node and its
 /// cluster.
 pub async fn check_free(base: u16, node: u32) -> Result<()> {
-    let Ports { grpc, http, redis, peer } = for_node(base, node);
+    let Ports { grpc, http, redis, peer, .. } = for_node(base, node);
     for (address, protocol) in [(grpc, "gRPC"), (http, "HTTP"), (redis, "Redis"), (peer, "peer gRPC")] {
         match bind(address).await {
             Ok(()) => {}
@@ -78,6 +82,22 @@ pub async fn check_free(base: u16, node: u32) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the etcd address of `node`, unless it is out of range or in use. Release 0.2.0 did not use that
+/// port, so an existing cluster must also start without it.
+pub async fn free_etcd_address(base: u16, node: u32) -> Option<SocketAddr> {
+    let address = for_node(base, node).etcd;
+    (u32::from(base) <= base_port_max(node) && bind(address).await.is_ok()).then_some(address)
+}
+
+/// Like [`check_free`], for a node of a new cluster, which needs its etcd port too.
+pub async fn check_free_for_new(base: u16, node: u32) -> Result<()> {
+    check_free(base, node).await?;
+    match free_etcd_address(base, node).await {
+        Some(_) => Ok(()),
+        None => Err(in_use_error(base, node, for_node(base, node).etcd.port(), "etcd").await),
+    }
 }
 
 /// Checks that `address` can be bound. Retries briefly, because the kernel releases the ports of a killed
@@ -117,7 +137,7 @@ async fn in_use_error(base: u16, node: u32, port: u16, protocol: &str) -> anyhow
 /// Returns another base port, all of whose ports are below those of outgoing connections.
 fn suggest_base(base: u16) -> u32 {
     let next = u32::from(base) + BASE_PORT_STEP;
-    let last_port = next + u32::from(PEER_PORT_OFFSET) + NODES_MAX;
+    let last_port = next + u32::from(ETCD_PORT_OFFSET) + NODES_MAX;
     if last_port < u32::from(EPHEMERAL_PORT_MIN) { next } else { BASE_PORT_DEFAULT.into() }
 }
 
@@ -128,10 +148,10 @@ mod tests {
     #[test]
     fn ports_follow_documented_layout() {
         let ports = for_node(7100, 3);
-        let addresses = [ports.grpc, ports.http, ports.redis, ports.peer];
-        assert_eq!(addresses.map(|address| address.port()), [7103, 7203, 7303, 7403]);
+        let addresses = [ports.grpc, ports.http, ports.redis, ports.peer, ports.etcd];
+        assert_eq!(addresses.map(|address| address.port()), [7103, 7203, 7303, 7403, 7503]);
         let last = for_node(base_port_max(99) as u16, 99);
-        assert_eq!((last.grpc.port(), last.peer.port()), (u16::MAX - 300, u16::MAX));
+        assert_eq!((last.grpc.port(), last.etcd.port()), (u16::MAX - 400, u16::MAX));
     }
 
     #[test]

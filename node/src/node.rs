@@ -27,7 +27,7 @@ use flotilla_server::quota::NodeQuota;
 use flotilla_server::redis_listener::RedisListener;
 use flotilla_server::{Port, grpc_server};
 use flotilla_types::GroupId;
-use futures::future::{BoxFuture, try_join};
+use futures::future::{BoxFuture, try_join_all};
 use tokio::io::DuplexStream;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -116,6 +116,10 @@ impl Node {
             Some(address) => Some(RedisListener::bind(address).await?),
             None => None,
         };
+        let etcd = match options.etcd {
+            Some(address) => Some(grpc_server::bind(&env, address, Port::Etcd, quota.clone()).await?),
+            None => None,
+        };
         let local_addr = listener.address();
         let peer_addr = peer_listener.address();
         let dir = options.dir.clone();
@@ -128,6 +132,7 @@ impl Node {
         let store = Store::open(StoreOptions { disk, writer_mode, dir, cluster, node, space_limits }, &env)?;
         let (address, peer_address) = options.advertised(local_addr, peer_addr);
         let redis_address = redis.as_ref().map(|listener| options.advertised_for_redis(listener.address()));
+        let etcd_address = etcd.as_ref().map(|listener| options.advertised_for_etcd(listener.address()));
         let identity = NodeIdentity {
             cluster,
             node,
@@ -136,6 +141,7 @@ impl Node {
             address,
             peer_address,
             redis_address: redis_address.unwrap_or_default(),
+            etcd_address: etcd_address.unwrap_or_default(),
             version: options.version,
             cluster_versions: options.settings.cluster_versions,
         };
@@ -146,11 +152,17 @@ impl Node {
         let servers = Servers::new(context.clone(), &backups);
         // Serve first: the check for a copied data directory may call this node itself.
         let routes = servers.grpc_routes(&backups, &control);
-        let ports = [(listener, routes.client), (peer_listener, routes.peer)];
         let tasks = context.env.spawner.token();
         let stop_serving = tasks.child_token();
+        let mut ports = vec![
+            (listener, routes.client, stop_serving.clone()),
+            (peer_listener, routes.peer, stop_serving.clone()),
+        ];
+        // etcd's clients move to another node only when their connection closes, so that happens first.
+        let shutdown = context.replicas.shutdown_token();
+        ports.extend(etcd.map(|listener| (listener, servers.etcd_routes(), shutdown.clone())));
         let node = Self {
-            server_task: serve(ports, stop_serving.clone(), context.clone()),
+            server_task: serve(ports, context.clone()),
             _tasks: tasks.clone().drop_guard(),
             context,
             backups,
@@ -346,14 +358,12 @@ impl Node {
     }
 }
 
-/// Serves both gRPC ports until `stop` is cancelled. If either server ends earlier, it stops the node.
+/// Serves each gRPC port until its token is cancelled. If a server ends earlier, it stops the node.
 fn serve(
-    ports: [(Box<dyn Listener>, Routes); 2],
-    stop: CancellationToken,
+    ports: Vec<(Box<dyn Listener>, Routes, CancellationToken)>,
     context: Arc<NodeContext>,
 ) -> JoinHandle<()> {
-    let [client, peer] = ports.map(|(listener, routes)| {
-        let stop = stop.clone();
+    let servers = ports.into_iter().map(|(listener, routes, stop)| {
         let server = listener.serve(routes, stop.clone());
         async move {
             server.await?;
@@ -361,7 +371,7 @@ fn serve(
         }
     });
     Process::current().spawn(async move {
-        if let Err(error) = try_join(client, peer).await {
+        if let Err(error) = try_join_all(servers).await {
             context.fail(error);
         }
     })

@@ -88,6 +88,13 @@ pub struct NodeArgs {
     /// host, or on the IP address of --redis if that differs from --listen]
     #[arg(long, env = "FLOTILLA_REDIS_ADVERTISE", value_name = "HOST:PORT")]
     redis_advertise: Option<String>,
+    /// Listen address for etcd clients, by gRPC and by JSON over HTTP [default: disabled]
+    #[arg(long, env = "FLOTILLA_ETCD", value_name = "IP:PORT")]
+    etcd: Option<SocketAddr>,
+    /// Address that the member list gives etcd clients for this node [default: the etcd port on the
+    /// advertised host, or on the IP address of --etcd if that differs from --listen]
+    #[arg(long, env = "FLOTILLA_ETCD_ADVERTISE", value_name = "HOST:PORT")]
+    etcd_advertise: Option<String>,
     /// Peer addresses of the nodes through which to find the controller, and on which `flotilla init` creates
     /// it (required)
     #[arg(long, env = "FLOTILLA_CONTROLLERS", value_name = "N=HOST:PORT,...", value_delimiter = ',')]

@@ -38,6 +38,7 @@ pub fn load(options: &NodeOptions, certs_dir: Option<&Path>, insecure: bool) -> 
                 ("--peer-listen", Some(peer_listen)),
                 ("--http", options.http),
                 ("--redis", options.redis),
+                ("--etcd", options.etcd),
             ];
             let mut listeners = listeners.into_iter().filter_map(|(flag, address)| Some((flag, address?)));
             match listeners.find(|(_, address)| !address.ip().to_canonical().is_loopback()) {

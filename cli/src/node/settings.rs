@@ -128,6 +128,8 @@ struct SettingsFile {
     http: Option<SocketAddr>,
     redis: Option<SocketAddr>,
     redis_advertise: Option<String>,
+    etcd: Option<SocketAddr>,
+    etcd_advertise: Option<String>,
     controllers: Vec<String>,
     zone: Option<String>,
     certs_dir: Option<PathBuf>,
@@ -162,6 +164,8 @@ pub fn options(args: NodeArgs) -> Result<(NodeOptions, Option<Tls>)> {
         http: args.http.or(file.http),
         redis: args.redis.or(file.redis),
         redis_advertise: args.redis_advertise.or(file.redis_advertise),
+        etcd: args.etcd.or(file.etcd),
+        etcd_advertise: args.etcd_advertise.or(file.etcd_advertise),
         controllers: controllers.iter().map(|text| parse_controller(text)).collect::<Result<_>>()?,
         zone: args.zone.or(file.zone).unwrap_or_default(),
         enforce_access: certs_dir.is_some(),
@@ -172,6 +176,7 @@ pub fn options(args: NodeArgs) -> Result<(NodeOptions, Option<Tls>)> {
         ("advertise", &options.advertise),
         ("peer_advertise", &options.peer_advertise),
         ("redis_advertise", &options.redis_advertise),
+        ("etcd_advertise", &options.etcd_advertise),
     ];
     for (name, address) in advertised {
         let checked = address.as_deref().map_or(Ok(()), endpoints::validate);

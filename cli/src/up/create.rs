@@ -27,7 +27,7 @@ pub async fn open(args: &UpArgs) -> Result<(ClusterDir, DirLock)> {
         validate(&record)?;
         cluster_dir::ensure_empty(&args.dir)?;
         for node in 1..=record.nodes {
-            ports::check_free(record.base_port, node).await?;
+            ports::check_free_for_new(record.base_port, node).await?;
         }
     }
     let lock = ClusterDir::lock(&args.dir)?;

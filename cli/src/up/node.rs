@@ -1,6 +1,7 @@
 //! Spawns and tracks the node processes of a local cluster.
 
 use std::fs::{self, OpenOptions};
+use std::net::SocketAddr;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -9,6 +10,7 @@ use anyhow::{Context, Result};
 
 use super::accounts::Accounts;
 use crate::cluster_dir::{ClusterDir, create_private_dir};
+use crate::output;
 use crate::ports::{self, Ports};
 use crate::process::{self, NodeProcess};
 
@@ -19,6 +21,8 @@ pub struct LocalNode {
     pub node: u32,
     /// The listen addresses.
     pub ports: Ports,
+    /// The etcd address, if the process serves it.
+    pub etcd: Option<SocketAddr>,
     process: NodeProcess,
     /// The handle for reaping the process, if this `up` spawned it.
     child: Option<Child>,
@@ -70,17 +74,35 @@ pub async fn start_all(dir: &ClusterDir, program: &Path, accounts: Accounts) -> 
     for (node, _) in running.iter().filter(|(_, process)| process.is_none()) {
         ports::check_free(base, *node).await?;
     }
-    let attach_or_start = |(node, process): (u32, Option<NodeProcess>)| match process {
-        Some(process) => {
-            Ok(LocalNode { node, ports: ports::for_node(base, node), process, child: None, log_start: 0 })
-        }
-        None => start(dir, program, node, accounts),
-    };
-    running.into_iter().map(attach_or_start).collect()
+    let mut nodes = Vec::new();
+    for (node, process) in running {
+        let ports = ports::for_node(base, node);
+        nodes.push(if let Some(process) = process {
+            let etcd = Some(ports.etcd).filter(|address| process.has_flag("--etcd", &address.to_string()));
+            LocalNode { node, ports, etcd, process, child: None, log_start: 0 }
+        } else {
+            let etcd = ports::free_etcd_address(base, node).await;
+            if etcd.is_none() {
+                output::stderr_line(format_args!(
+                    "warning: node {node} does not serve the etcd API, because its port {} is not free; free \
+                     it and restart the node",
+                    ports.etcd.port()
+                ));
+            }
+            start(dir, program, node, etcd, accounts)?
+        });
+    }
+    Ok(nodes)
 }
 
 /// Spawns the process of `node`, and writes its pid file.
-pub fn start(dir: &ClusterDir, program: &Path, node: u32, accounts: Accounts) -> Result<LocalNode> {
+pub fn start(
+    dir: &ClusterDir,
+    program: &Path,
+    node: u32,
+    etcd: Option<SocketAddr>,
+    accounts: Accounts,
+) -> Result<LocalNode> {
     let node_dir = dir.node_dir(node);
     let ports = ports::for_node(dir.record.base_port, node);
     create_private_dir(&node_dir)?;
@@ -90,11 +112,12 @@ pub fn start(dir: &ClusterDir, program: &Path, node: u32, accounts: Accounts) ->
     }
     let log_start = fs::metadata(log_file(&node_dir)).map_or(0, |log| log.len());
     let child = command(dir, program, node, &ports, &data, accounts)?
+        .args(etcd.iter().flat_map(|address| ["--etcd".to_owned(), address.to_string()]))
         .spawn()
         .with_context(|| format!("cannot start node {node}"))?;
     let process = NodeProcess::new(child.id(), data);
     process::write_pid_file(&node_dir, child.id())?;
-    Ok(LocalNode { node, ports, process, child: Some(child), log_start })
+    Ok(LocalNode { node, ports, etcd, process, child: Some(child), log_start })
 }
 
 fn command(

@@ -13,19 +13,23 @@ use crate::endpoints::{self, DEFAULT_ENDPOINTS};
 use crate::output;
 use crate::table::{self, table};
 
+/// The flags with which redis-cli and etcdctl use the certificates that `client.env` names.
+const TLS_FLAGS: &str = r#" --cacert "$FLOTILLA_CA_CERT" --cert "$FLOTILLA_CERT" --key "$FLOTILLA_KEY""#;
+
 /// Prints the nodes of the cluster and some commands to try.
 pub fn print(global: &GlobalArgs, dir: &ClusterDir, nodes: &[LocalNode], detached: bool) -> Result<()> {
     if global.json {
         return print_json(dir, nodes);
     }
     let record = &dir.record;
-    let mut rows = table([">node", "gRPC", "HTTP", "Redis", ">pid", "log"]);
+    let mut rows = table([">node", "gRPC", "HTTP", "Redis", "etcd", ">pid", "log"]);
     for local in nodes {
         rows.add_row([
             local.node.to_string(),
             local.ports.grpc.to_string(),
             local.ports.http.to_string(),
             local.ports.redis.to_string(),
+            local.etcd.map_or("none".to_owned(), |address| address.to_string()),
             local.process().1.pid().to_string(),
             relative_path(&log_file(&dir.node_dir(local.node))),
         ]);
@@ -65,11 +69,12 @@ fn suggested_commands(dir: &ClusterDir, nodes: &[LocalNode], detached: bool) -> 
         text += &format!("  {program} {command}\n");
     }
     if let Some(first) = nodes.first() {
-        let tls = match dir.record.secure {
-            true => r#" --tls --cacert "$FLOTILLA_CA_CERT" --cert "$FLOTILLA_CERT" --key "$FLOTILLA_KEY""#,
-            false => "",
-        };
+        let tls = if dir.record.secure { format!(" --tls{TLS_FLAGS}") } else { String::new() };
         text += &format!("  redis-cli -p {}{tls} get greeting\n", first.ports.redis.port());
+    }
+    if let Some(address) = nodes.iter().find_map(|local| local.etcd) {
+        let (scheme, tls) = if dir.record.secure { ("https://", TLS_FLAGS) } else { ("", "") };
+        text += &format!("  etcdctl --endpoints {scheme}{address}{tls} put greeting hello\n");
     }
     let dir_flag = if is_default_dir(dir.path()) {
         String::new()
@@ -101,6 +106,7 @@ fn print_json(dir: &ClusterDir, nodes: &[LocalNode]) -> Result<()> {
             "grpc": local.ports.grpc.to_string(),
             "http": local.ports.http.to_string(),
             "redis": local.ports.redis.to_string(),
+            "etcd": local.etcd,
             "peer": local.ports.peer.to_string(),
             "dir": dir.node_dir(local.node),
             "started": local.is_new(),

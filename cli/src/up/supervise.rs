@@ -97,7 +97,7 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dir = ClusterDir::create(temporary.path(), ClusterRecord::new(ClusterId(1), 1, 1, 1, 1)).unwrap();
         let down = ClusterDir::lock(dir.path()).unwrap();
-        let mut local = crate::up::node::start(&dir, "true".as_ref(), 1, Accounts::Owner).unwrap();
+        let mut local = crate::up::node::start(&dir, "true".as_ref(), 1, None, Accounts::Owner).unwrap();
         while local.exit_description().is_none() {
             std::thread::sleep(Duration::from_millis(10));
         }

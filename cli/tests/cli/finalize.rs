@@ -15,7 +15,7 @@ use crate::{EXIT_FAILURE, EXIT_SUCCESS, EXIT_UNREACHABLE, run};
 
 const NEXT: SupportedVersions = SupportedVersions { max: SUPPORTED.max + 1, ..SUPPORTED };
 
-async fn retry<T, E: Debug>(attempt: impl AsyncFn() -> Result<T, E>) -> T {
+pub async fn retry<T, E: Debug>(attempt: impl AsyncFn() -> Result<T, E>) -> T {
     let started = Instant::now();
     loop {
         match Box::pin(attempt()).await {
@@ -44,6 +44,8 @@ async fn repeated_finalize_succeeds_only_once_every_group_has_switched() {
             http: None,
             redis: None,
             redis_advertise: None,
+            etcd: None,
+            etcd_advertise: None,
             controllers: vec![(NodeId(1), peers[0].to_string())],
             zone: String::new(),
             enforce_access: false,

@@ -1,5 +1,5 @@
-//! The node's listeners: the gRPC servers for clients and for other nodes, the HTTP server, the Redis server
-//! and health checks.
+//! The node's listeners: the gRPC servers for clients and for other nodes, the HTTP server, the Redis and etcd
+//! servers and health checks.
 //!
 //! Each feature implements its own gRPC service. This module only puts them behind the ports.
 
@@ -16,7 +16,8 @@ mod wrong_port;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use flotilla_env::net::Routes;
+use flotilla_env::net::{Routes, respond};
+use flotilla_etcd::{EtcdPort, EtcdServer, KeyspaceService};
 use flotilla_gateway::{Gateway, KvService};
 use flotilla_node_backup::BackupContext;
 use flotilla_node_base::error::NodeError;
@@ -40,7 +41,9 @@ use self::dashboard::{DashboardHost, TrafficHistory};
 use self::health::Health;
 use self::http::HttpServer;
 use self::monitor::MonitorHandler;
+use self::wrong_port::WrongPort;
 use crate::export::ExportHandler;
+use crate::keyspaces::KeyspaceMonitor;
 use crate::metrics::{Metrics, Sources};
 
 /// What the node's listeners serve.
@@ -48,8 +51,10 @@ pub struct Servers {
     context: Arc<NodeContext>,
     pub gateway: Gateway,
     pub redis: RedisServer,
+    etcd: EtcdServer,
     health: Arc<Health>,
     metrics: Metrics,
+    keyspaces: KeyspaceMonitor,
     traffic: TrafficHistory,
 }
 
@@ -68,13 +73,17 @@ impl Servers {
         let health = Health::start(&context, &gateway);
         let redis = RedisServer::new(&gateway, context.access.clone(), info, health.serving_check());
         redis.set_local_replicas(local_replicas::Reader(CommandHandler::new(context.clone())));
+        let etcd = EtcdServer::new(&gateway, context.env.tls.is_some());
+        let keyspaces = KeyspaceMonitor::new(context.clone(), etcd.clone());
         let metrics = Metrics::new(Sources {
             context: context.clone(),
             gateway: gateway.metrics().clone(),
             redis: options.redis.map(|_| redis.metrics()),
+            etcd: options.etcd.map(|_| etcd.metrics().clone()),
+            keyspaces: keyspaces.clone(),
             migrations: backups.metrics.clone(),
         });
-        Self { context, gateway, redis, health, metrics, traffic: TrafficHistory::default() }
+        Self { context, gateway, redis, etcd, health, metrics, keyspaces, traffic: TrafficHistory::default() }
     }
 
     /// Returns a new handler for clients' commands.
@@ -92,6 +101,7 @@ impl Servers {
             context: context.clone(),
             traffic: self.traffic.clone(),
             metrics: self.metrics.clone(),
+            keyspaces: self.keyspaces.clone(),
         });
         let mut routes = self.health.services();
         routes
@@ -108,14 +118,32 @@ impl Servers {
 
         // The replies to forwarded commands have their own limits.
         let redis = RedisServiceServer::new(self.redis.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        // These two hold the gateway, so they must not be among its routes.
+        // These three hold the gateway, so they must not be among its routes.
         routes
             .add_service(context.check_identity(Callers::NotForeign, redis))
+            .add_service(context.check_identity(Callers::NotForeign, KeyspaceService(self.etcd.clone())))
             .add_service(context.check_identity(Callers::NotForeign, KvService::new(self.gateway.clone())));
         PortRoutes {
             client: admission::admit(context, Port::Client, routes.clone()),
             peer: admission::admit(context, Port::Peer, routes),
         }
+    }
+
+    /// Returns what the etcd port serves.
+    pub fn etcd_routes(&self) -> Routes {
+        let context = &self.context;
+        let wrong_port = WrongPort::new(Port::Etcd, &context.identity);
+        let port = EtcdPort {
+            server: self.etcd.clone(),
+            access: context.access.clone(),
+            not_serving_reason: Box::new(self.health.serving_check()),
+            stop: context.replicas.shutdown_token().clone(),
+        };
+        let routes = port.into_routes();
+        Routes::from_fn(move |request| match wrong_port.check(&request) {
+            Some(refusal) => respond(refusal.into_http()),
+            None => routes.serve(request),
+        })
     }
 
     /// Starts to serve the Redis protocol and HTTP, if the node has those ports.
@@ -147,6 +175,9 @@ impl Servers {
         }
         let sampler = self.traffic.clone().record(self.metrics.clone(), context.store.clone());
         context.spawn_essential("the traffic sampler", Box::pin(sampler));
+        if context.options.etcd.is_some() {
+            context.spawn_essential("the sampler of keyspaces", Box::pin(self.keyspaces.clone().record()));
+        }
         Ok(())
     }
 

@@ -167,7 +167,10 @@ async fn repeated_up_is_idempotent_and_rejects_conflicts() {
         .expect("the file is writable");
     run_local("up", &first, up).await.expect(1, &["newer", "format 2"]);
     std::fs::write(&cluster_file, original).expect("the file is writable");
-    run_local("up", &first, up).await.expect(0, &[]);
+    // An existing cluster starts without an etcd port that something else has taken.
+    let _taken = std::net::TcpListener::bind(("127.0.0.1", port + 401)).expect("the port is reserved");
+    let etcdctl = format!("etcdctl --endpoints 127.0.0.1:{} ", port + 402);
+    run_local("up", &first, up).await.expect(0, &["node 1 does not serve the etcd API", &etcdctl]);
     binary::run(&["--endpoints", &endpoints, "get", "kept"]).await.expect(0, &["x"]);
     drop(down);
     binary::run(&["--endpoints", &endpoints, "--timeout", "1s", "get", "kept"]).await.expect(3, &[]);
