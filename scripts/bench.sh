@@ -25,7 +25,7 @@
 #
 #   BENCH_RESULTS         directory for results and plots (default: wiki/performance)
 #   BENCH_DIR             directory for data; not on tmpfs (default: cargo's target directory)
-#   BENCH_BASE_PORT       first port; the script uses 400 for each cluster (default: 17100)
+#   BENCH_BASE_PORT       first port; the script uses 500 for each cluster (default: 17100)
 #   BENCH_PEERS           systems to compare with; "" for none; `features` takes both or none (default: "etcd redis")
 #   BENCH_ETCD            etcd's binary, except in `features` (default: that of scripts/tool.sh)
 #   BENCH_SECONDS         length of each run, except in `features`, `large` and `balancing` (default: 10)
@@ -60,7 +60,7 @@ readonly FLOTILLA=${1:-${CARGO_TARGET_DIR:-target}/dist/flotilla}
 readonly ALL_PARTS="features groups ycsb large distance moves backup scaling balancing"
 readonly PARTS=${BENCH_PARTS:-${ALL_PARTS% scaling *}} PEERS=${BENCH_PEERS-etcd redis}
 readonly RESULTS=${BENCH_RESULTS:-wiki/performance} PARENT=${BENCH_DIR:-${CARGO_TARGET_DIR:-target}}
-readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=400
+readonly BASE=${BENCH_BASE_PORT:-17100} PORTS_PER_CLUSTER=500
 readonly RUN_SECONDS_MIN=10 BUSY_PERCENT_MAX=20
 readonly WARM_UP=${BENCH_WARM_UP:-1s}
 readonly RUN_SECONDS=${BENCH_SECONDS:-10} ROUNDS=${BENCH_ROUNDS:-3}

@@ -49,9 +49,12 @@ for op in put get; do
     bench 5 64 --op "$op"
     bench 4 64 --op "$op" --target gateway
     bench 2 64 --op "$op" --target redis --redis "127.0.0.1:$((BASE + 201))" --prefix redis:
+    bench 4 64 --op "$op" --target etcd --etcd "127.0.0.1:$((BASE + 401))"
 done
 bench 2 1 --op mixed --target gateway
 bench 2 64 --op mixed --target gateway --connections 64
+bench 2 64 --op scan --target etcd --etcd "127.0.0.1:$((BASE + 402))"
+bench 2 64 --op txn --target etcd --etcd "127.0.0.1:$((BASE + 402))"
 bench 3 64 --op scan
 bench 3 64 --op txn
 bench 2 64 --op txn-local

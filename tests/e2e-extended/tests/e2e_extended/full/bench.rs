@@ -117,8 +117,8 @@ async fn feature_table_measures_the_selected_rows_and_leaves_nothing_behind() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let base = ports::allocate_base(3);
     let command = format!(
-        "bench features watch-1-under-*,http-put,redis-xadd-read-ack --no-peer --rounds 1 --duration 300ms \
-         --warm-up 0 --base-port {base} --dir {} -- --nodes 1",
+        "bench features watch-1-under-*,etcd-kubernetes-*,http-put,redis-xadd-read-ack --no-peer --rounds 1 \
+         --duration 300ms --warm-up 0 --base-port {base} --dir {} -- --nodes 1",
         dir.path().display()
     );
     let output = binary::run_lab(&command.split(' ').collect::<Vec<_>>()).await.expect(0, &[]).stdout;
@@ -130,6 +130,7 @@ async fn feature_table_measures_the_selected_rows_and_leaves_nothing_behind() {
     assert_eq!(table[0], ["row", "CPU us", "entries", "ops/s", "ms"]);
     assert!(table[2..].iter().map(|row| row[0]).eq([
         "watch-1-under-load",
+        "etcd-kubernetes-update",
         "http-put",
         "redis-xadd-read-ack"
     ]));

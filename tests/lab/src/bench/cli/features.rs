@@ -41,7 +41,7 @@ pub struct FeaturesArgs {
     /// Do not run etcd and Valkey
     #[arg(long)]
     no_peer: bool,
-    /// The servers listen on the 400 ports after this one
+    /// The servers listen on the 500 ports after this one
     #[arg(long, value_name = "PORT", default_value_t = 17100, value_parser = value_parser!(u16).range(1024..65000))]
     base_port: u16,
     /// Directory on a disk in which to keep the servers' data until they stop

@@ -1,8 +1,8 @@
-//! The callers and watchers of the rows in gRPC and in the Rust client.
+//! The callers and watchers of the rows in gRPC, in the etcd API and in the Rust client.
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -25,7 +25,7 @@ const LOAD_BATCHES_IN_FLIGHT: usize = 8;
 
 /// Writes all keys of `row`.
 pub async fn load(system: &System<'_>, row: &Row) -> Result<()> {
-    let store = system.open(Target::Gateway, 0, 1).await?;
+    let store = system.open(row.grpc_target(), 0, 1).await?;
     let batch = LOAD_BATCH_KEYS.min(LOAD_BATCH_BYTES / row.value_bytes);
     let write = |first: usize| {
         let mut store = store.clone();
@@ -44,17 +44,27 @@ pub async fn check_count(store: &mut AnyStore, expected: usize) -> Result<()> {
 }
 
 pub async fn measure(system: &System<'_>, row: &Row, call: Call) -> Result<Sample> {
-    let target = if matches!(row.work, Work::Rust(_)) { Target::Flotilla } else { Target::Gateway };
+    let target = if matches!(row.work, Work::Rust(_)) { Target::Flotilla } else { row.grpc_target() };
     let connections = 0..row.connections.min(row.clients);
     let stores = try_join_all(connections.map(|index| system.open(target, index, row.clients))).await?;
     let audience = Audience::new(row.listeners);
     let _watchers = start_watchers(system, row, &audience).await?;
     let generation = data::new_generation();
     let mut callers = Vec::new();
-    for mut store in stores.iter().cycle().take(row.clients).cloned() {
+    for (number, mut store) in stores.iter().cycle().take(row.clients).cloned().enumerate() {
         let holder = if matches!(call, Call::Lock(_)) { store.new_holder(TTL).await? } else { 0 };
         let audience = audience.clone();
-        callers.push(KvCaller { store, row: *row, call, generation, holder, audience, written: None });
+        callers.push(KvCaller {
+            store,
+            row: *row,
+            call,
+            number,
+            revision: 0,
+            generation,
+            holder,
+            audience,
+            written: None,
+        });
     }
     meter::measure(system, callers, &audience).await
 }
@@ -67,7 +77,7 @@ fn watched(row: &Row) -> Watched {
 async fn start_watchers(system: &System<'_>, row: &Row, audience: &Audience) -> Result<JoinSet<()>> {
     let mut watchers = JoinSet::new();
     for (index, first) in (0..row.listeners).step_by(WATCHERS_PER_CONNECTION).enumerate() {
-        let store = system.open(Target::Gateway, index, 1).await?;
+        let store = system.open(row.grpc_target(), index, 1).await?;
         let watches = (first..row.listeners.min(first + WATCHERS_PER_CONNECTION)).map(|_| {
             let mut store = store.clone();
             async move { store.watch(watched(row)).await }
@@ -83,6 +93,9 @@ struct KvCaller {
     store: AnyStore,
     row: Row,
     call: Call,
+    number: usize,
+    /// The revision of this caller's last [`Call::Update`].
+    revision: i64,
     /// The generation of the values that this round writes.
     generation: usize,
     holder: i64,
@@ -141,6 +154,11 @@ impl Caller for KvCaller {
                 let found = self.store.get_all(range.clone().map(data::key).collect()).await?;
                 let expected = range.map(|index| data::value(&row, index, LOADED));
                 ensure!(found.into_iter().eq(expected), "a transaction has read wrong values");
+            }
+            Call::Update => {
+                let (key, value) = self.entry_to_write(self.number);
+                let AnyStore::Etcd(store) = &mut self.store else { bail!("only the etcd API has revisions") };
+                self.revision = store.update(key, value, self.revision).await?;
             }
             Call::Scan(count) => self.check_scan(count).await?,
             Call::Count => check_count(&mut self.store, row.keys).await?,

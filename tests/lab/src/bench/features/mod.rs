@@ -109,7 +109,9 @@ async fn step<T>(kind: Kind, timeout: Duration, work: impl Future<Output = Resul
 
 async fn load(system: &System<'_>, row: &Row) -> Result<()> {
     match row.work {
-        Work::Grpc(_) | Work::Rust(_) | Work::Http(_) | Work::CliGet => Box::pin(kv::load(system, row)).await,
+        Work::Grpc(_) | Work::Rust(_) | Work::Etcd(_) | Work::Http(_) | Work::CliGet => {
+            Box::pin(kv::load(system, row)).await
+        }
         Work::Redis(_) => Box::pin(resp::load(system, row)).await,
         Work::Bulk(job) => Box::pin(bulk::load(system, row, job)).await,
         Work::Python(_) | Work::BullMq(_) => Ok(()),
@@ -118,7 +120,9 @@ async fn load(system: &System<'_>, row: &Row) -> Result<()> {
 
 async fn measure(system: &mut System<'_>, row: &Row) -> Result<Sample> {
     match row.work {
-        Work::Grpc(call) | Work::Rust(call) => Box::pin(kv::measure(system, row, call)).await,
+        Work::Grpc(call) | Work::Rust(call) | Work::Etcd(call) => {
+            Box::pin(kv::measure(system, row, call)).await
+        }
         Work::Http(call) => Box::pin(http::measure(system, row, call)).await,
         Work::Redis(steps) => Box::pin(resp::measure(system, row, steps)).await,
         Work::Python(call) => Box::pin(programs::measure_python(system, row, call)).await,

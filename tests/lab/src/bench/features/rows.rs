@@ -1,9 +1,12 @@
 //! The rows of the table. Unless a row says otherwise, 64 callers work on 10,000 keys with values of 256
 //! bytes. They share 4 connections in gRPC, and have one each in HTTP and the Redis protocol.
 
-use self::Call::{Count, Get, Idle, List, Lock, Put, PutWithTtl, Scan, StartWatch, TxnOfGets, TxnOfPuts};
+use self::Call::{
+    Count, Get, Idle, List, Lock, Put, PutWithTtl, Scan, StartWatch, TxnOfGets, TxnOfPuts, Update,
+};
 use self::Reply::{Is, Items, Keys, Positive, Values};
 use super::servers::Kind;
+use crate::bench::target::Target;
 
 /// One line of the table.
 #[derive(Clone, Copy)]
@@ -37,6 +40,8 @@ pub(super) enum Work {
     Grpc(Call),
     /// The Rust client, beside plain gRPC for etcd.
     Rust(Call),
+    /// The etcd API, with the same client for both systems.
+    Etcd(Call),
     Http(Call),
     /// Round trips, each with a template of commands (see [`super::resp`]) and the expected replies.
     Redis(&'static [(&'static str, Reply)]),
@@ -56,6 +61,8 @@ pub(super) enum Call {
     Get,
     TxnOfPuts(usize),
     TxnOfGets(usize),
+    /// The transaction with which Kubernetes updates an object. Each caller has its own key.
+    Update,
     Scan(usize),
     Count,
     /// Locks and unlocks one of this many keys.
@@ -114,6 +121,10 @@ const fn row(name: &'static str, work: Work) -> Row {
 
 const fn grpc(name: &'static str, call: Call) -> Row {
     row(name, Work::Grpc(call))
+}
+
+const fn etcd(name: &'static str, call: Call) -> Row {
+    row(name, Work::Etcd(call))
 }
 
 const fn http(name: &'static str, call: Call) -> Row {
@@ -179,6 +190,11 @@ impl Row {
 
     const fn operations(self, operations: u32) -> Self {
         Self { operations, ..self }
+    }
+
+    /// Returns the API through which the row's keys are loaded and watched.
+    pub(super) fn grpc_target(&self) -> Target {
+        if matches!(self.work, Work::Etcd(_)) { Target::Etcd } else { Target::Gateway }
     }
 
     pub(super) fn peer(&self) -> Kind {
@@ -259,6 +275,15 @@ pub const ROWS: &[Row] = &[
     grpc("watch-1000-idle-second", Idle).listeners(1000).clients(1).keys(1),
     grpc("watch-1-under-load", Put).listeners(1),
     grpc("watch-100-under-load", Put).listeners(100),
+
+    etcd("etcd-put", Put),
+    etcd("etcd-get", Get),
+    etcd("etcd-put-1-client", Put).clients(1),
+    etcd("etcd-get-1-client", Get).clients(1),
+    etcd("etcd-kubernetes-update", Update).value_bytes(2000).keys(1000),
+    etcd("etcd-list-50000", Scan(50_000)).keys(50_000).clients(1),
+    etcd("etcd-watch-1000-of-prefix", Put).listeners(1000).clients(1).keys(100),
+    etcd("etcd-watch-1000-idle-second", Idle).listeners(1000).clients(1).keys(1),
 
     http("http-put", Put),
     http("http-get", Get),

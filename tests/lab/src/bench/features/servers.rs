@@ -32,6 +32,7 @@ use crate::bench::target::Target;
 pub const HTTP_OFFSET: u16 = 100;
 pub const REDIS_OFFSET: u16 = 200;
 const PEER_OFFSET: u16 = 300;
+const ETCD_OFFSET: u16 = 400;
 /// The distance between the base ports of two systems.
 const SYSTEM_PORTS: u16 = 30;
 const PEER_SERVERS: u16 = 3;
@@ -344,10 +345,11 @@ impl<'a> System<'a> {
 
     /// Opens gRPC connection number `index` for `clients` callers. `target` selects Flotilla's client.
     pub async fn open(&self, target: Target, index: usize, clients: usize) -> Result<AnyStore> {
-        let addresses = self.addresses(0);
-        if self.kind == Kind::Etcd {
-            return Ok(AnyStore::Etcd(EtcdStore::connect(&addresses[0], &self.credentials, START_TIMEOUT)?));
+        if self.kind == Kind::Etcd || target == Target::Etcd {
+            let address = self.address(ETCD_OFFSET, index);
+            return Ok(AnyStore::Etcd(EtcdStore::connect(&address, &self.credentials, START_TIMEOUT)?));
         }
+        let addresses = self.addresses(0);
         Ok(Box::pin(AnyStore::open(target, &addresses, &self.credentials, index, clients, START_TIMEOUT))
             .await?)
     }

@@ -1,14 +1,21 @@
-//! The etcd adapter, which calls etcd's gRPC API through tonic. It uses etcd's default reads, which are
-//! linearizable.
-//!
-//! The messages have the names and tags of etcd's `rpc.proto`, `kv.proto` and `v3lock.proto`, and only the
-//! fields that the benchmark uses.
+//! The etcd adapter, which calls the gRPC API of etcd, or of Flotilla's etcd port. It uses etcd's default
+//! reads, which are linearizable.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_env::Credentials;
 use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_etcd_messages::lock::{LockRequest, LockResponse, UnlockRequest};
+use flotilla_etcd_messages::mvcc::KeyValue;
+use flotilla_etcd_messages::rpc::compare::{CompareTarget, TargetUnion};
+use flotilla_etcd_messages::rpc::watch_request::RequestUnion;
+use flotilla_etcd_messages::rpc::{
+    AuthenticateRequest, AuthenticateResponse, Compare, DeleteRangeRequest, DeleteRangeResponse,
+    LeaseGrantRequest, LeaseGrantResponse, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseOp,
+    StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse, request_op,
+    response_op,
+};
 use futures::stream::{self, StreamExt};
 use prost::Message;
 use tonic::client::Grpc;
@@ -23,153 +30,14 @@ const TXN_OPS_MAX: usize = 128;
 /// The most bytes of values in a transaction. etcd rejects requests above 1.5 MiB.
 const TXN_BYTES_MAX: usize = 1 << 20;
 
-#[derive(Message)]
-struct PutRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    value: Bytes,
-    #[prost(int64, tag = "3")]
-    lease: i64,
-}
-
-/// With only the first two fields, this is also a `DeleteRangeRequest` and a `WatchCreateRequest`.
-#[derive(Message)]
-struct RangeRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    range_end: Bytes,
-    #[prost(int64, tag = "3")]
-    limit: i64,
-    #[prost(bool, tag = "9")]
-    count_only: bool,
-}
-
-#[derive(Message)]
-struct RangeResponse {
-    #[prost(message, repeated, tag = "2")]
-    kvs: Vec<KeyValue>,
-    #[prost(uint64, tag = "4")]
-    count: u64,
-}
-
-#[derive(Message)]
-struct DeleteRangeResponse {
-    #[prost(uint64, tag = "2")]
-    deleted: u64,
-}
-
-#[derive(Message)]
-struct WatchRequest {
-    #[prost(message, optional, tag = "1")]
-    create_request: Option<RangeRequest>,
-}
-
-#[derive(Message)]
-struct WatchResponse {
-    #[prost(bool, tag = "3")]
-    created: bool,
-    #[prost(bool, tag = "4")]
-    canceled: bool,
-    #[prost(message, repeated, tag = "11")]
-    events: Vec<()>,
-}
-
-#[derive(Message)]
-struct AuthenticateResponse {
-    #[prost(string, tag = "2")]
-    token: String,
-}
-
-/// An `AuthUserAddRequest` or an `AuthenticateRequest`, whose text is a password, or an
-/// `AuthUserGrantRoleRequest`, whose text is a role.
+/// etcd's `AuthUserAddRequest`, whose text is a password, or its `AuthUserGrantRoleRequest`, whose text is a
+/// role. Flotilla has its own users, and therefore lacks these messages.
 #[derive(Message)]
 struct AuthRequest {
     #[prost(string, tag = "1")]
     user: String,
     #[prost(string, tag = "2")]
     text: String,
-}
-
-#[derive(Message)]
-struct KeyValue {
-    #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
-    #[prost(bytes = "bytes", tag = "5")]
-    value: Bytes,
-}
-
-#[derive(Message)]
-struct TxnRequest {
-    #[prost(message, repeated, tag = "2")]
-    success: Vec<RequestOp>,
-}
-
-#[derive(Message)]
-struct TxnResponse {
-    #[prost(message, repeated, tag = "3")]
-    responses: Vec<ResponseOp>,
-}
-
-#[derive(Message)]
-struct ResponseOp {
-    #[prost(message, optional, tag = "1")]
-    response_range: Option<RangeResponse>,
-}
-
-#[derive(Message)]
-struct RequestOp {
-    #[prost(message, optional, tag = "1")]
-    request_range: Option<RangeRequest>,
-    #[prost(message, optional, tag = "2")]
-    request_put: Option<PutRequest>,
-}
-
-#[derive(Message)]
-struct StatusResponse {
-    #[prost(message, optional, tag = "1")]
-    header: Option<ResponseHeader>,
-    #[prost(uint64, tag = "4")]
-    leader: u64,
-}
-
-#[derive(Message)]
-struct ResponseHeader {
-    #[prost(uint64, tag = "2")]
-    member_id: u64,
-}
-
-#[derive(Message)]
-struct LeaseGrantRequest {
-    #[prost(int64, tag = "1")]
-    ttl: i64,
-}
-
-#[derive(Message)]
-struct LeaseGrantResponse {
-    #[prost(int64, tag = "2")]
-    id: i64,
-}
-
-#[derive(Message)]
-struct LockRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    name: Bytes,
-    #[prost(int64, tag = "2")]
-    lease: i64,
-}
-
-#[derive(Message)]
-struct LockResponse {
-    #[prost(bytes = "bytes", tag = "2")]
-    key: Bytes,
-}
-
-#[derive(Message)]
-struct UnlockRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
 }
 
 /// A connection to one member.
@@ -204,6 +72,24 @@ fn to_store_error(error: impl Into<anyhow::Error>) -> StoreError {
 
 fn range(key: Bytes, range_end: Bytes) -> RangeRequest {
     RangeRequest { key, range_end, ..RangeRequest::default() }
+}
+
+fn put(key: Bytes, value: Bytes) -> PutRequest {
+    PutRequest { key, value, ..PutRequest::default() }
+}
+
+fn get_op(key: Bytes) -> RequestOp {
+    RequestOp { request: Some(request_op::Request::RequestRange(range(key, Bytes::new()))) }
+}
+
+fn put_op((key, value): (Bytes, Bytes)) -> RequestOp {
+    RequestOp { request: Some(request_op::Request::RequestPut(put(key, value))) }
+}
+
+/// Returns the key that a get of a transaction has found.
+fn found(op: ResponseOp) -> Option<KeyValue> {
+    let Some(response_op::Response::ResponseRange(mut range)) = op.response else { return None };
+    range.kvs.pop()
 }
 
 impl EtcdStore {
@@ -247,8 +133,9 @@ impl EtcdStore {
         self.call::<()>("/etcdserverpb.Auth/UserAdd", root(&password)).await?;
         self.call::<()>("/etcdserverpb.Auth/UserGrantRole", root("root")).await?;
         self.call::<()>("/etcdserverpb.Auth/AuthEnable", ()).await?;
-        let AuthenticateResponse { token } =
-            self.call("/etcdserverpb.Auth/Authenticate", root(&password)).await?;
+        let request = AuthenticateRequest { name: "root".to_owned(), password };
+        let AuthenticateResponse { token, .. } =
+            self.call("/etcdserverpb.Auth/Authenticate", request).await?;
         Ok(token)
     }
 
@@ -264,13 +151,13 @@ impl EtcdStore {
     }
 
     pub(super) async fn grant_lease(&mut self, ttl: Duration) -> Result<i64, StoreError> {
-        let request = LeaseGrantRequest { ttl: ttl.as_secs().cast_signed() };
+        let request = LeaseGrantRequest { ttl: ttl.as_secs().cast_signed(), id: 0 };
         let response: LeaseGrantResponse = self.call("/etcdserverpb.Lease/LeaseGrant", request).await?;
         Ok(response.id)
     }
 
     pub(super) async fn lock_and_unlock(&mut self, name: Bytes, lease: i64) -> Result<(), StoreError> {
-        let LockResponse { key } = self.call("/v3lockpb.Lock/Lock", LockRequest { name, lease }).await?;
+        let LockResponse { key, .. } = self.call("/v3lockpb.Lock/Lock", LockRequest { name, lease }).await?;
         self.call("/v3lockpb.Lock/Unlock", UnlockRequest { key }).await
     }
 
@@ -281,38 +168,58 @@ impl EtcdStore {
         ttl: Duration,
     ) -> Result<(), StoreError> {
         let lease = self.grant_lease(ttl).await?;
-        self.call("/etcdserverpb.KV/Put", PutRequest { key, value, lease }).await
+        self.call("/etcdserverpb.KV/Put", PutRequest { lease, ..put(key, value) }).await
     }
 
     pub(super) async fn get_all(&mut self, keys: Vec<Bytes>) -> Result<Vec<Bytes>, StoreError> {
-        let get = |key| RequestOp { request_range: Some(range(key, Bytes::new())), request_put: None };
-        let request = TxnRequest { success: keys.into_iter().map(get).collect() };
-        let TxnResponse { responses } = self.call("/etcdserverpb.KV/Txn", request).await?;
-        Ok(responses
-            .into_iter()
-            .filter_map(|response| Some(response.response_range?.kvs.pop()?.value))
-            .collect())
+        let request = TxnRequest { success: keys.into_iter().map(get_op).collect(), ..TxnRequest::default() };
+        let TxnResponse { responses, .. } = self.call("/etcdserverpb.KV/Txn", request).await?;
+        Ok(responses.into_iter().filter_map(found).map(|row| row.value).collect())
+    }
+
+    /// Replaces a value as Kubernetes does: by a transaction that compares the key's `revision`, and returns
+    /// the key for another attempt if that is outdated. Returns the new revision.
+    pub async fn update(&mut self, key: Bytes, value: Bytes, mut revision: i64) -> Result<i64, StoreError> {
+        loop {
+            let unchanged = Compare {
+                key: key.clone(),
+                target: CompareTarget::Mod.into(),
+                target_union: Some(TargetUnion::ModRevision(revision)),
+                ..Compare::default()
+            };
+            let request = TxnRequest {
+                compare: vec![unchanged],
+                success: vec![put_op((key.clone(), value.clone()))],
+                failure: vec![get_op(key.clone())],
+            };
+            let response: TxnResponse = self.call("/etcdserverpb.KV/Txn", request).await?;
+            if response.succeeded {
+                return Ok(response.header.unwrap_or_default().revision);
+            }
+            revision = response.responses.into_iter().find_map(found).map_or(0, |row| row.mod_revision);
+        }
     }
 
     pub(super) async fn count(&mut self, prefix: Bytes, end: Bytes) -> Result<u64, StoreError> {
         let request = RangeRequest { count_only: true, ..range(prefix, end) };
-        Ok(self.call::<RangeResponse>("/etcdserverpb.KV/Range", request).await?.count)
+        Ok(self.call::<RangeResponse>("/etcdserverpb.KV/Range", request).await?.count.cast_unsigned())
     }
 
     pub(super) async fn delete_prefix(&mut self, prefix: Bytes, end: Bytes) -> Result<u64, StoreError> {
-        Ok(self
-            .call::<DeleteRangeResponse>("/etcdserverpb.KV/DeleteRange", range(prefix, end))
-            .await?
-            .deleted)
+        let request = DeleteRangeRequest { key: prefix, range_end: end, prev_kv: false };
+        let response: DeleteRangeResponse = self.call("/etcdserverpb.KV/DeleteRange", request).await?;
+        Ok(response.deleted.cast_unsigned())
     }
 
     pub(super) async fn watch(&mut self, keys: Watched) -> Result<EventCounts, StoreError> {
-        let create_request = Some(match keys {
-            Watched::Key(key) => range(key, Bytes::new()),
-            Watched::Prefix(prefix, end) => range(prefix, end),
-        });
+        let (key, range_end) = match keys {
+            Watched::Key(key) => (key, Bytes::new()),
+            Watched::Prefix(prefix, end) => (prefix, end),
+        };
+        let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
+        let request_union = Some(RequestUnion::CreateRequest(create));
         self.grpc.ready().await.map_err(to_store_error)?;
-        let request = self.request(stream::iter([WatchRequest { create_request }]));
+        let request = self.request(stream::iter([WatchRequest { request_union }]));
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
         let mut responses =
@@ -333,7 +240,7 @@ impl EtcdStore {
 
 impl Store for EtcdStore {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), StoreError> {
-        self.call("/etcdserverpb.KV/Put", PutRequest { key, value, lease: 0 }).await
+        self.call("/etcdserverpb.KV/Put", put(key, value)).await
     }
 
     async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
@@ -345,11 +252,8 @@ impl Store for EtcdStore {
     }
 
     async fn txn(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
-        let put = |(key, value)| RequestOp {
-            request_range: None,
-            request_put: Some(PutRequest { key, value, lease: 0 }),
-        };
-        self.call("/etcdserverpb.KV/Txn", TxnRequest { success: rows.into_iter().map(put).collect() }).await
+        let request = TxnRequest { success: rows.into_iter().map(put_op).collect(), ..TxnRequest::default() };
+        self.call("/etcdserverpb.KV/Txn", request).await
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {
