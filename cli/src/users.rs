@@ -10,10 +10,11 @@ use clap::Subcommand;
 use flotilla_admin::users::{self, AccessReport, AccessUpdate};
 use flotilla_client::Admin;
 use flotilla_client::access::{
-    Change, Grant, NewUser, Permission, ROOT, Role, TokenRecord, User, UserRole, UserState, UserToken,
-    hash_token, token_id,
+    Change, Grant, NAME_BYTES_MAX, NewUser, Permission, ROOT, Role, TokenRecord, User, UserRole, UserState,
+    UserToken, check_user_name, hash_token, token_id,
 };
 use flotilla_proto::duration::format_time;
+use flotilla_types::keys::check_keyspace_name;
 use serde_json::{Map, Value, json};
 
 use crate::table::{self, table};
@@ -41,6 +42,9 @@ enum UserCommand {
         /// Give the user this role. Repeat the flag for several [default: none]
         #[arg(long = "role", value_name = "ROLE")]
         roles: Vec<String>,
+        /// Let the user read and write this etcd keyspace, through the role keyspace.NAME [default: none]
+        #[arg(long, value_name = "NAME", value_parser = parse_keyspace)]
+        keyspace: Option<String>,
         /// Create no token, for a user that has a client certificate
         #[arg(long)]
         no_token: bool,
@@ -104,8 +108,8 @@ struct Revocation {
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "A role grants permissions on the keys that start with a prefix. The empty prefix '' \
-    means all keys. Whatever no role of a user grants is denied. An open cluster stores roles, but does not \
-    enforce them."
+    means all keys. It can also grant an etcd keyspace, which no prefix includes. Whatever no role of a user \
+    grants is denied. An open cluster stores roles, but does not enforce them."
 )]
 pub struct RoleArgs {
     #[command(subcommand)]
@@ -145,12 +149,22 @@ struct RoleGrants {
     /// The Redis database of these prefixes, from 0 to 15. The other APIs use database 0
     #[arg(long, value_name = "N", default_value_t = 0)]
     database: u32,
+    /// Reading and writing this etcd keyspace. A user can have only one [default: none]
+    #[arg(long, value_name = "NAME", value_parser = parse_keyspace)]
+    keyspace: Option<String>,
+    /// Only reading and watching this etcd keyspace [default: none]
+    #[arg(long, value_name = "NAME", value_parser = parse_keyspace, conflicts_with = "keyspace")]
+    read_keyspace: Option<String>,
     /// Running Lua scripts through the Redis protocol, on the keys that the user may use anyway
     #[arg(long)]
     script: bool,
     /// Everything: all keys, cluster administration, backups and users
     #[arg(long)]
     admin: bool,
+}
+
+fn parse_keyspace(name: &str) -> Result<String, String> {
+    check_keyspace_name(name).map(|()| name.to_owned())
 }
 
 impl RoleGrants {
@@ -163,6 +177,8 @@ impl RoleGrants {
         };
         let grants = on(Permission::Read, [self.read, self.read_write.clone()].concat())
             .chain(on(Permission::Write, [self.write, self.read_write].concat()))
+            .chain(self.keyspace.map(|name| Grant::on_keyspace(Permission::WriteKeyspace, name)))
+            .chain(self.read_keyspace.map(|name| Grant::on_keyspace(Permission::ReadKeyspace, name)))
             .chain(self.script.then(|| Grant::new(Permission::Script, "")))
             .chain(self.admin.then(|| Grant::new(Permission::Admin, "")));
         Role { name: self.name, grants: grants.collect() }
@@ -170,7 +186,10 @@ impl RoleGrants {
 
     fn into_nonempty_role(self) -> Result<Role> {
         let missing = || {
-            exit::usage_error("no grant is given; pass --read, --write, --read-write, --script or --admin")
+            exit::usage_error(
+                "no grant is given; pass --read, --write, --read-write, --keyspace, --read-keyspace, --script \
+                 or --admin",
+            )
         };
         Some(self.into_role()).filter(|role| !role.grants.is_empty()).ok_or_else(missing)
     }
@@ -184,7 +203,8 @@ async fn admin(global: &GlobalArgs) -> Result<Admin> {
 pub async fn run_user(global: &GlobalArgs, args: UserArgs) -> Result<()> {
     let (change, done) = match args.command {
         UserCommand::List => return list_users(global, &users::access_rules(&admin(global).await?).await?),
-        UserCommand::Add { name, roles, no_token: false } => {
+        UserCommand::Add { name, roles, keyspace, no_token: false } => {
+            let roles = with_keyspace_role(global, &name, roles, keyspace).await?;
             let roles: Vec<&str> = roles.iter().map(String::as_str).collect();
             let admin = admin(global).await?;
             let (token, update) = users::add_user(&admin, &name, &roles).await?;
@@ -196,7 +216,8 @@ pub async fn run_user(global: &GlobalArgs, args: UserArgs) -> Result<()> {
             let (token, update) = users::add_token(&admin(global).await?, &name).await?;
             return report_token(global, &token, &update, &format!("added a token to user {name}"));
         }
-        UserCommand::Add { name, roles, no_token: true } => {
+        UserCommand::Add { name, roles, keyspace, no_token: true } => {
+            let roles = with_keyspace_role(global, &name, roles, keyspace).await?;
             let change = Change::AddUser(NewUser { name: name.clone(), roles, token_hash: Vec::new() });
             return add_or_delete(global, change, &name, "added").await;
         }
@@ -237,6 +258,38 @@ pub async fn run_user(global: &GlobalArgs, args: UserArgs) -> Result<()> {
         ),
     };
     apply(global, change, &done).await
+}
+
+/// Returns the `roles` of the new `user`, with the one that grants `keyspace`. Creates that role if needed.
+async fn with_keyspace_role(
+    global: &GlobalArgs,
+    user: &str,
+    mut roles: Vec<String>,
+    keyspace: Option<String>,
+) -> Result<Vec<String>> {
+    let Some(keyspace) = keyspace else { return Ok(roles) };
+    check_user_name(user).map_err(exit::usage_error)?;
+    let name: String =
+        format!("keyspace.{keyspace}").replace(['{', '}'], "_").chars().take(NAME_BYTES_MAX).collect();
+    let role =
+        Role { name: name.clone(), grants: vec![Grant::on_keyspace(Permission::WriteKeyspace, &keyspace)] };
+    let admin = admin(global).await?;
+    let rules = users::access_rules(&admin).await?.rules;
+    match rules.role(&name) {
+        // Adding the user is about to fail.
+        _ if rules.user(user).is_some() => {}
+        None => drop(users::change_access(&admin, Change::AddRole(role)).await?),
+        Some(existing) if *existing == role => {}
+        Some(existing) => {
+            return Err(exit::failure(format!(
+                "the role {name} exists with other grants ({}); run `flotilla role add ROLE --keyspace \
+                 {keyspace}`, and pass --role ROLE instead",
+                grants_text(existing)
+            )));
+        }
+    }
+    roles.push(name);
+    Ok(roles)
 }
 
 async fn add_or_delete(global: &GlobalArgs, change: Change, name: &str, verb: &str) -> Result<()> {
@@ -419,7 +472,11 @@ fn list_roles(global: &GlobalArgs, AccessReport { rules, status }: &AccessReport
     if global.json {
         let grant = |grant: &Grant| {
             let mut object = Map::from_iter([("permission".to_owned(), grant.permission().name().into())]);
-            output::put_bytes(&mut object, "prefix", &grant.prefix);
+            if grant.permission().is_for_keyspace() {
+                object.insert("keyspace".to_owned(), grant.keyspace.as_str().into());
+            } else {
+                output::put_bytes(&mut object, "prefix", &grant.prefix);
+            }
             object.extend((grant.database != 0).then(|| ("database".to_owned(), grant.database.into())));
             Value::Object(object)
         };

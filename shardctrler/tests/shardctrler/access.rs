@@ -12,7 +12,7 @@ use flotilla_shardctrler::api::recovery::{Begin, Recover, Step};
 use flotilla_shardctrler::api::{AccessRules, RecoveredGroup, Recovery, RecoveryAction};
 use flotilla_shardctrler::{Code, Options, RECOVERY_STEP, Response, ShardCtrler};
 use flotilla_shardctrler_testkit::{TestCtrler, create_job, migration};
-use flotilla_types::cluster_version::FIRST;
+use flotilla_types::cluster_version::{FIRST, THIRD};
 use flotilla_types::{Engine, IndexedWriteBatch, StateMachine};
 
 /// A controller with one settled group.
@@ -385,4 +385,34 @@ fn retry_of_a_revocation_that_a_recovery_has_undone_is_applied_again() {
 
     assert_eq!(cluster.apply_unchecked(revocation).code(), Code::Ok);
     assert!(cluster.rules().token_owner(&hash_token("a")).is_none());
+}
+
+#[test]
+fn user_has_at_most_one_keyspace_from_the_third_version_on() {
+    let with = |name: &str, grant: Grant| Role { name: name.to_owned(), grants: vec![grant] };
+    let writer = |keyspace: &str| Grant::on_keyspace(Permission::WriteKeyspace, keyspace);
+    let kind = Kind::Access(Change::Grant(with("a", writer("a"))).into());
+    assert_eq!(ShardCtrler::required_version(&Command { kind: Some(kind), ..Command::default() }), THIRD);
+
+    let mut cluster = Cluster(TestCtrler::with_one_group(THIRD));
+    cluster.change(Change::AddRole(with("a", writer("a"))));
+    cluster.change(Change::AddRole(with("a-reader", Grant::on_keyspace(Permission::ReadKeyspace, "a"))));
+    cluster.change(Change::AddRole(with("b", writer("b"))));
+    cluster.change(add_user("alice", &["a", "a-reader"], "a"));
+    assert!(cluster.rules().needs_third_version());
+    for change in [
+        Change::GrantRole(UserRole { user: "alice".to_owned(), role: "b".to_owned() }),
+        Change::Grant(with("a", writer("b"))),
+        add_user("bob", &["a", "b"], "b"),
+    ] {
+        cluster.refuse(change, Code::Refused, "would have the keyspaces a and b");
+    }
+    for (grant, text) in [
+        (writer(""), "is unknown"),
+        (writer("a b"), "keyspace"),
+        (Grant { prefix: b"x".to_vec(), ..writer("a") }, "covers all of it"),
+        (Grant::on_keyspace(Permission::Read, "a"), "covers all of it"),
+    ] {
+        cluster.refuse(Change::Grant(with("a", grant)), Code::Invalid, text);
+    }
 }
