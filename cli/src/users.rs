@@ -187,8 +187,8 @@ impl RoleGrants {
     fn into_nonempty_role(self) -> Result<Role> {
         let missing = || {
             exit::usage_error(
-                "no grant is given; pass --read, --write, --read-write, --keyspace, --read-keyspace, --script \
-                 or --admin",
+                "no grant is given; pass --read, --write, --read-write, --keyspace, --read-keyspace, \
+                 --script or --admin",
             )
         };
         Some(self.into_role()).filter(|role| !role.grants.is_empty()).ok_or_else(missing)

@@ -43,10 +43,9 @@ const READY_TIMEOUT_MIN: Duration = Duration::from_secs(120);
 #[command(
     after_help = "Node i listens on 127.0.0.1, with gRPC on the base port + i, HTTP on the base port + \
         100 + i, the Redis protocol on the base port + 200 + i, and the etcd API on the base port + 400 + i. \
-        Its pid file, log and data are in DIR/node-<i>/. \
-        If DIR already holds a cluster, its stopped nodes are started with the parameters \
-        that it was created with. Nodes inherit the environment, so variables such as FLOTILLA_HEARTBEAT \
-        apply (see `flotilla node --help`).\n\n\
+        Its pid file, log and data are in DIR/node-<i>/. If DIR already holds a cluster, its stopped nodes \
+        are started with the parameters that it was created with. Nodes inherit the environment, so \
+        variables such as FLOTILLA_HEARTBEAT apply (see `flotilla node --help`).\n\n\
         Without --secure, the nodes need no credentials, and serve only your account and root."
 )]
 pub struct UpArgs {

@@ -53,6 +53,8 @@ const TOO_MANY_CALLS: &str = "the node has too many open calls for its memory li
 const FULL_WINDOWS_LIMIT_BYTES: usize = 2 << 30;
 /// The services that the gateway's users call. The Rust client and the CLI call neither.
 const GATEWAY_PATHS: [&str; 2] = ["/flotilla.v1.Kv/", "/grpc.health.v1.Health/"];
+/// How often an idle etcd client is pinged. Each Kubernetes API server keeps about a hundred connections.
+const ETCD_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a fenced node keeps a connection after its first such call. gRPC libraries connect again at once.
 const CONNECTION_TIME_MIN: Duration = Duration::from_millis(250);
 
@@ -153,10 +155,11 @@ fn http2_builder(executor: CallExecutor, port: Port, limit_bytes: usize) -> http
     // Even a refused call takes memory for a moment, so a small node also accepts fewer at a time.
     let streams_max =
         (CONCURRENT_STREAMS_MAX / (window_divisor * window_divisor)).max(CONCURRENT_STREAMS_MIN);
+    let ping_interval = if port == Port::Etcd { ETCD_KEEPALIVE_INTERVAL } else { SERVER_KEEPALIVE_INTERVAL };
     let mut builder = http2::Builder::new(executor);
     builder
         .timer(TokioTimer::new())
-        .keep_alive_interval(SERVER_KEEPALIVE_INTERVAL)
+        .keep_alive_interval(ping_interval)
         .keep_alive_timeout(TRANSFER_TIME_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES / window_divisor)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES / window_divisor)

@@ -36,6 +36,8 @@ const LEADER_METADATA: &str = "hasleader";
 const KEYSPACE_METADATA: &str = "flotilla-keyspace";
 /// The start of the tokens of an open cluster. The rest is the name of a keyspace.
 const OPEN_TOKEN_PREFIX: &str = "keyspace:";
+const CANNOT_CHECK_TOKEN: &str = "this node is open, so it checks no token and enforces no role; start the \
+                                  nodes with --certs-dir, or send no token";
 
 /// A caller who has been admitted to a keyspace.
 pub(crate) struct Admitted {
@@ -113,9 +115,6 @@ fn token(headers: &HeaderMap) -> Option<&[u8]> {
 fn keyspace_of_open_token(token: &[u8]) -> Result<&[u8], Status> {
     token.strip_prefix(OPEN_TOKEN_PREFIX.as_bytes()).ok_or_else(|| invalid_token(CANNOT_CHECK_TOKEN))
 }
-
-const CANNOT_CHECK_TOKEN: &str = "this node is open, so it checks no token and enforces no role; start the nodes \
-                                  with --certs-dir, or send no token";
 
 fn invalid_token(detail: &str) -> Status {
     explained(Code::Unauthenticated, "etcdserver: invalid auth token", detail)

@@ -357,8 +357,8 @@ impl NodeOptions {
             let Some(address) = advertised else { continue };
             check(field, address, listen.is_some(), &format!("has no effect without {flag}; set that too"))?;
             let problem = format!(
-                "clients cannot connect to a wildcard address; set {flag}-advertise to the HOST:PORT at which \
-                 they reach {flag}"
+                "clients cannot connect to a wildcard address; set {flag}-advertise to the HOST:PORT at \
+                 which they reach {flag}"
             );
             check(field, address, !is_wildcard_address(address), &problem)?;
         }

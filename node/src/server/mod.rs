@@ -1,5 +1,5 @@
-//! The node's listeners: the gRPC servers for clients and for other nodes, the HTTP server, the Redis and etcd
-//! servers and health checks.
+//! The node's listeners: the gRPC servers for clients and for other nodes, the HTTP server, the Redis and
+//! etcd servers and health checks.
 //!
 //! Each feature implements its own gRPC service. This module only puts them behind the ports.
 

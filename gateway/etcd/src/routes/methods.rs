@@ -117,8 +117,8 @@ const LEFT_OUT: [(&str, &str, &str); 6] = [
     (
         "/etcdserverpb.Cluster/",
         "cluster/",
-        "the members are the cluster's nodes: add one with `flotilla node`, and remove one with `flotilla ctl \
-         drain` and `flotilla ctl remove-node`",
+        "the members are the cluster's nodes: add one with `flotilla node`, and remove one with \
+         `flotilla ctl drain` and `flotilla ctl remove-node`",
     ),
     (
         "/etcdserverpb.Maintenance/Snapshot",

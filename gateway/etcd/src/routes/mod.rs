@@ -147,8 +147,8 @@ impl EtcdPort {
             }
             "/health" => {
                 let reason = reason();
-                let body = json!({ "health": reason.is_none().to_string(), "reason": reason.as_deref().unwrap_or("") });
-                json_page(status(&reason), &body)
+                let health = reason.is_none().to_string();
+                json_page(status(&reason), &json!({ "health": health, "reason": reason.unwrap_or_default() }))
             }
             "/readyz" => {
                 let reason = reason();

@@ -209,14 +209,12 @@ fn add_role(rules: &mut AccessRules, new: &Role) -> Result<(), Refusal> {
 
 fn check_grant(grant: &Grant) -> Result<(), Refusal> {
     if !grant.keyspace.is_empty() {
-        ensure(
-            grant.permission().is_for_keyspace() && grant.prefix.is_empty() && grant.database == 0,
-            || {
-                "a grant on a keyspace covers all of it; use READ_KEYSPACE or WRITE_KEYSPACE, without a prefix or \
-             a database"
+        let is_whole = grant.prefix.is_empty() && grant.database == 0;
+        ensure(grant.permission().is_for_keyspace() && is_whole, || {
+            "a grant on a keyspace covers all of it; use READ_KEYSPACE or WRITE_KEYSPACE, without a prefix \
+             or a database"
                 .into()
-            },
-        )?;
+        })?;
         return check_keyspace_name(&grant.keyspace).map_err(Refusal::invalid);
     }
     // Stored logs may hold this refusal for the numbers that keyspace permissions have now.

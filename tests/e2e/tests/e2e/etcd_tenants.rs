@@ -8,7 +8,8 @@ use tokio::io::AsyncReadExt;
 const DENIED: i32 = 5;
 const WAIT: std::time::Duration = std::time::Duration::from_secs(60);
 
-/// Starts a cluster with the keyspaces `shop` and `blog`. The user `shop` has no token. Returns that of `blog`.
+/// Starts a cluster with the keyspaces `shop` and `blog`. The user `shop` has no token. Returns that of
+/// `blog`.
 async fn start() -> (Cluster, String) {
     let (cluster, _) = Cluster::single_node().shards(4).etcd().secure().start_with_groups(&[(1, &[1])]).await;
     for command in ["etcd create shop", "etcd create blog", "user add shop --keyspace shop --no-token"] {
@@ -128,7 +129,8 @@ mod interop {
         let certs = cluster.certs_dir().display().to_string();
         let etcdctl = async |address: &str, command: &str| {
             let line = format!(
-                "--endpoints https://{address} --cacert {certs}/ca.crt --command-timeout 60s --dial-timeout 60s {command}"
+                "--endpoints https://{address} --cacert {certs}/ca.crt --command-timeout 60s \
+                 --dial-timeout 60s {command}"
             );
             run_program(&program, &line.split(' ').collect::<Vec<_>>(), Stdio::null(), &[]).await
         };
