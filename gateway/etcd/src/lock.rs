@@ -1,0 +1,204 @@
+//! The Lock service, and the queue on which elections are built too.
+//!
+//! The queue `name` has the key `name/LEASE` for each lease that waits or holds, with the lease's id in hex.
+//! The key with the lowest create revision holds, and each other waits for the deletion of the one before
+//! it. Go's `concurrency` package does the same, so its clients and those of these services exclude each other.
+
+use bytes::Bytes;
+use flotilla_etcd_messages::lock::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use flotilla_etcd_messages::mvcc::KeyValue;
+use flotilla_etcd_messages::mvcc::event::EventType;
+use flotilla_etcd_messages::rpc::compare::{CompareTarget, TargetUnion};
+use flotilla_etcd_messages::rpc::range_request::{SortOrder, SortTarget};
+use flotilla_etcd_messages::rpc::request_op::Request as Op;
+use flotilla_etcd_messages::rpc::{
+    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader,
+    TxnRequest, TxnResponse, response_op,
+};
+use flotilla_gateway::Error;
+use flotilla_types::engine::prefix_end;
+use futures::TryStreamExt;
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use crate::error;
+use crate::server::EtcdServer;
+use crate::tenant::Tenant;
+
+/// The TTL of the lease that a request without one gets.
+const DEFAULT_TTL_SECONDS: i64 = 60;
+
+/// A key in a queue.
+#[derive(Clone)]
+pub(crate) struct Place {
+    pub key: Bytes,
+    pub create_revision: i64,
+}
+
+/// A key that has reached the front of its queue.
+pub(crate) struct Front {
+    pub place: Place,
+    pub lease: i64,
+    /// The header of the transaction that wrote or found the key.
+    pub joined: Option<ResponseHeader>,
+    /// The header of the transaction that found it at the front.
+    pub header: Option<ResponseHeader>,
+}
+
+impl Place {
+    /// Returns a transaction that runs `success` if the key has this create revision, which is 0 if it is absent.
+    pub fn if_held(&self, success: impl IntoIterator<Item = Op>) -> TxnRequest {
+        let compare = Compare {
+            key: self.key.clone(),
+            target: CompareTarget::Create.into(),
+            target_union: Some(TargetUnion::CreateRevision(self.create_revision)),
+            ..Compare::default()
+        };
+        TxnRequest { compare: vec![compare], success: ops(success), failure: Vec::new() }
+    }
+
+    pub fn put(&self, value: Bytes, lease: i64) -> Op {
+        Op::RequestPut(PutRequest { key: self.key.clone(), value, lease, ..PutRequest::default() })
+    }
+
+    /// Returns a transaction that deletes the key, unless it has been created again.
+    pub fn leave(&self) -> TxnRequest {
+        let deletion = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
+        self.if_held([Op::RequestDeleteRange(deletion)])
+    }
+}
+
+fn ops(requests: impl IntoIterator<Item = Op>) -> Vec<RequestOp> {
+    requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect()
+}
+
+/// Returns the request for the front of the queue `name`.
+pub(crate) fn front_of(name: &[u8]) -> RangeRequest {
+    let key = Bytes::from([name, b"/"].concat());
+    RangeRequest {
+        range_end: prefix_end(&key).into(),
+        key,
+        limit: 1,
+        sort_target: SortTarget::Create.into(),
+        sort_order: SortOrder::Ascend.into(),
+        ..RangeRequest::default()
+    }
+}
+
+/// Returns the first key that the range at `index` of `txn` has found.
+fn found(txn: &TxnResponse, index: usize) -> Option<&KeyValue> {
+    match txn.responses.get(index)?.response.as_ref()? {
+        response_op::Response::ResponseRange(range) => range.kvs.first(),
+        _ => None,
+    }
+}
+
+impl EtcdServer {
+    pub(crate) async fn lock(&self, tenant: &Tenant, request: LockRequest) -> Result<LockResponse, Status> {
+        let front = self.queue(tenant, request.name, request.lease, None).await?;
+        let front = front.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
+        Ok(LockResponse { header: front.header, key: front.place.key })
+    }
+
+    pub(crate) async fn unlock(
+        &self,
+        tenant: &Tenant,
+        request: UnlockRequest,
+    ) -> Result<UnlockResponse, Status> {
+        let deletion = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
+        Ok(UnlockResponse { header: self.delete_range(tenant, deletion).await?.header })
+    }
+
+    /// Returns `lease`, or a new lease if that is 0.
+    pub(crate) async fn lease_or_default(&self, tenant: &Tenant, lease: i64) -> Result<i64, Status> {
+        match lease {
+            0 => {
+                Ok(self.lease_grant(tenant, LeaseGrantRequest { id: 0, ttl: DEFAULT_TTL_SECONDS }).await?.id)
+            }
+            lease => Ok(lease),
+        }
+    }
+
+    /// Adds the key of `lease` to the queue `name` unless it is there, gives it `value` if there is one, and
+    /// waits until it is at the front. Returns `None` if it has been deleted by then.
+    ///
+    /// If the wait fails or the future is dropped, the key is deleted.
+    pub(crate) async fn queue(
+        &self,
+        tenant: &Tenant,
+        name: Bytes,
+        lease: i64,
+        value: Option<Bytes>,
+    ) -> Result<Option<Front>, Status> {
+        let (mut sender, result) = oneshot::channel();
+        let (server, mut tenant) = (self.clone(), tenant.clone());
+        // The caller's deadline ends the wait. It must not end the write that the deletion has to follow.
+        tenant.call.deadline = None;
+        self.gateway().env().spawner.spawn(async move {
+            let front = match Box::pin(server.join(&tenant, &name, lease, value)).await {
+                Ok(front) if front.header.is_none() => front,
+                joined => return drop(sender.send(joined.map(Some))),
+            };
+            let waited = tokio::select! {
+                biased;
+                () = sender.closed() => Err(Status::cancelled("context canceled")),
+                waited = server.wait_for_front(&tenant, &name, &front.place) => waited,
+            };
+            // If this fails too, the key ends with its lease.
+            if waited.is_err() {
+                let _ = Box::pin(server.txn(&tenant, front.place.leave())).await;
+            }
+            drop(sender.send(waited.map(|header| header.is_some().then_some(Front { header, ..front }))));
+        });
+        result.await.unwrap_or_else(|_| Err(error::timed_out(&Error::shutting_down().message)))
+    }
+
+    /// Writes or finds the key of `lease`. The result has a `header` only if that key is at the front.
+    async fn join(
+        &self,
+        tenant: &Tenant,
+        name: &[u8],
+        lease: i64,
+        value: Option<Bytes>,
+    ) -> Result<Front, Status> {
+        let lease = self.lease_or_default(tenant, lease).await?;
+        let sign = if lease < 0 { "-" } else { "" };
+        let key = Bytes::from([name, format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat());
+        let mut place = Place { key: key.clone(), create_revision: 0 };
+        let front = Op::RequestRange(RangeRequest { keys_only: true, ..front_of(name) });
+        let own = Op::RequestRange(RangeRequest { key, ..RangeRequest::default() });
+        let create = place.if_held([place.put(value.clone().unwrap_or_default(), lease), front.clone()]);
+        let txn = self.txn(tenant, TxnRequest { failure: ops([own, front]), ..create }).await?;
+        let existing = found(&txn, 0);
+        place.create_revision =
+            existing.map_or(txn.header.unwrap_or_default().revision, |kv| kv.create_revision);
+        let mut is_front = found(&txn, 1).is_some_and(|kv| kv.create_revision == place.create_revision);
+        if let Some(value) = value.filter(|value| existing.is_some_and(|kv| kv.value != value)) {
+            is_front &= self.txn(tenant, place.if_held([place.put(value, lease)])).await?.succeeded;
+        }
+        Ok(Front { place, lease, joined: txn.header, header: txn.header.filter(|_| is_front) })
+    }
+
+    /// Waits until no older key is in the queue. Returns `None` if the key of `place` has been deleted.
+    async fn wait_for_front(
+        &self,
+        tenant: &Tenant,
+        name: &[u8],
+        place: &Place,
+    ) -> Result<Option<ResponseHeader>, Status> {
+        let previous = RangeRequest {
+            sort_order: SortOrder::Descend.into(),
+            max_create_revision: place.create_revision - 1,
+            keys_only: true,
+            ..front_of(name)
+        };
+        loop {
+            let txn = Box::pin(self.txn(tenant, place.if_held([Op::RequestRange(previous.clone())]))).await?;
+            let (Some(header), Some(previous)) = (txn.header, found(&txn, 0)) else {
+                return Ok(txn.header.filter(|_| txn.succeeded));
+            };
+            let mut events = self.events_after(tenant, header, previous.key.clone(), Bytes::new());
+            while events.try_next().await?.is_some_and(|(_, event)| event.r#type() != EventType::Delete) {}
+        }
+    }
+}
