@@ -16,6 +16,7 @@
 //!                   transactions, watchers and cloud migrations,               (migration_workload)
 //!                   in some seeds exports,                                     (export_workload)
 //!                   with Redis clients also job queues,                        (queues)
+//!                   in a fifth of the seeds etcd clients,                      (etcd)
 //!                   while the nemesis injects faults                           (nemesis, partition)
 //!   3. healing      remove all faults; clients must make progress again
 //!   4. convergence  replicas must agree; final writes, reads and leak checks   (liveness, idle_checks)
@@ -66,6 +67,7 @@ pub mod continuous;
 pub mod counters;
 pub mod disk;
 pub mod equal_deadlines;
+pub mod etcd;
 pub mod export_workload;
 pub mod failover;
 pub mod fault_matrix;

@@ -98,6 +98,13 @@ macro_rules! chain_flags {
     };
 }
 
+/// Adds the flags for etcd clients under a light load to a string literal.
+macro_rules! etcd_flags {
+    ($flags:literal) => {
+        concat!("--etcd true --clients 1 --txn-clients 0 --watchers 0 --admins 0 --no-faults ", $flags)
+    };
+}
+
 /// Returns extra flags that steer the seeds towards the conditions that a mutant needs. Without them, rare
 /// mutants take very many seeds.
 const fn sim_flags(bug: Mutant) -> &'static str {
@@ -193,6 +200,10 @@ const fn sim_flags(bug: Mutant) -> &'static str {
         | Mutant::CutoverSkipsLastPoint
         | Mutant::CancelAfterCommit
         | Mutant::FenceEnds => chain_flags!("cutover --no-faults --faults-ms 3000"),
+        Mutant::LeaseKeepsKey | Mutant::OldRangeMissesDeleted | Mutant::ProgressBeforeEvents => {
+            etcd_flags!("--migrates false --faults-ms 8000")
+        }
+        Mutant::RevisionNotRaised => etcd_flags!("--migrates true --restores true --faults-ms 2000"),
         _ => "",
     }
 }

@@ -104,6 +104,8 @@ pub struct SimPlan {
     pub watchers: usize,
     /// Whether four of five clients speak the Redis protocol. There are no watchers then.
     pub redis: bool,
+    /// Whether the nodes serve the etcd API, and its clients replace half of the workload clients.
+    pub etcd: bool,
     /// The number of times that one node of the converged cluster fails under Redis clients.
     pub failovers: u64,
     /// Whether change feeds retain so little that watchers fall behind it.
@@ -197,6 +199,9 @@ pub struct Overrides {
         conflicts_with_all = ["case", "scale", "operator_errors", "users", "loses_quorum", "watchers"]
     )]
     pub redis: bool,
+    /// Whether etcd clients run on two keyspaces. Without any other override, a fifth of the seeds have them.
+    #[arg(long, conflicts_with_all = ["case", "scale", "operator_errors", "users", "upgrade", "redis"])]
+    pub etcd: Option<bool>,
     /// How often one node of the converged cluster fails under Redis clients that resend their commands. In
     /// seeds with Redis clients and faults, the default is 2.
     #[arg(long, requires = "redis", conflicts_with = "continuous")]
@@ -341,6 +346,7 @@ impl Overrides {
             }
         }
         let choices = [
+            ("etcd", self.etcd),
             ("migrates", self.migrates),
             ("exports", self.exports),
             ("schedules", self.schedules),
@@ -385,8 +391,8 @@ impl SimPlan {
     /// Draws the plan for `seed` and applies `overrides`.
     pub fn from_seed(seed: u64, overrides: &Overrides) -> Self {
         // Overrides aim at something else, and every regression seed has some.
-        let is_plain =
-            Overrides { balances: None, exports: None, ..overrides.clone() } == Overrides::default();
+        let is_plain = Overrides { balances: None, exports: None, etcd: None, ..overrides.clone() }
+            == Overrides::default();
         let drawn = Scenario::draw(seed).filter(|_| is_plain);
         let mut plan = match overrides.continuous.or(drawn) {
             None => Self::draw(seed, overrides),
@@ -408,12 +414,17 @@ impl SimPlan {
         let may_use_redis =
             overrides.watchers.is_none() && !(plan.users || plan.loses_quorum || plan.operator_errors);
         let suits_redis = plan.workload.uses_gateway && plan.txn_clients > 0 && plan.watchers == 0;
-        if overrides.redis || (may_use_redis && suits_redis) {
+        if overrides.redis || (may_use_redis && suits_redis && overrides.etcd != Some(true)) {
             plan.redis = true;
             plan.workload.uses_gateway = true;
             plan.failovers = overrides.failovers.unwrap_or(if plan.classes.is_empty() { 0 } else { 2 });
             // Commands that share a commit leave one event for each key, which the checker takes for a loss.
             plan.watchers = 0;
+        }
+        let suits_etcd = *overrides == Overrides::default() && !plan.redis;
+        plan.etcd = overrides.etcd.unwrap_or(suits_etcd && Rng::new(seed).fork("etcd", 0).below(1000) >= 770);
+        if plan.etcd {
+            plan.clients = overrides.clients.unwrap_or(plan.clients.div_ceil(2));
         }
         let suits_balancing = is_plain && plan.groups.len() > 1 && plan.shards >= 4;
         if overrides.balances.unwrap_or(suits_balancing && Rng::new(seed).fork("balancing", 0).permille(600))
@@ -515,6 +526,7 @@ impl SimPlan {
             balances: false,
             scale: false,
             redis: false,
+            etcd: false,
             failovers: 0,
             disk_loss_host: rng.range(1, nodes),
             admin_interval: Duration::from_millis(50)
@@ -584,6 +596,7 @@ impl SimPlan {
             entry("restore", self.restores.to_string()),
             entry("clients", format!("{} and {} administrators", self.clients, self.admins)),
             entry("Redis clients", self.redis.to_string()),
+            entry("etcd clients", self.etcd.to_string()),
             entry("failovers", self.failovers.to_string()),
             entry("transaction clients", self.txn_clients.to_string()),
             entry("watchers", format!("{}, short retention: {}", self.watchers, self.short_retention)),
@@ -764,6 +777,12 @@ mod tests {
             let sizes = random_sizes(&SimPlan::from_seed(seed, &Overrides::default()));
             assert!(sizes.iter().all(Option::is_none), "seed {seed}");
         }
+    }
+
+    /// The other regression seeds have overrides.
+    #[test]
+    fn regression_seed_from_before_etcd_clients_has_none() {
+        assert!(!SimPlan::from_seed(202_701_062_026, &Overrides::default()).etcd);
     }
 
     /// An additional draw from the plan's main RNG would shift all later draws and change every recorded

@@ -21,12 +21,14 @@ use flotilla_client::Client;
 use flotilla_node::recovery::{Operator, RecoveryError, recover_controller_on};
 use flotilla_proto::ctrl_v1::{Recovery, RecoveryPhase, RefillSource};
 use flotilla_raft_store::LogWriterMode;
+use flotilla_types::keys::is_hidden;
 use flotilla_types::shard_of_key;
 use flotilla_workload::{AdminOptions, AdminWorkload, WorkloadContext, has_short_ttl};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::etcd::Keyspaces;
 use crate::growth::undrain_all;
 use crate::host::Crash;
 use crate::net::{HostId, address};
@@ -47,6 +49,8 @@ const KEYS: u64 = 24;
 /// How long each step of the recovery may take.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the etcd clients run at full speed, which includes the disaster.
+const ETCD_BUSY_DURATION: Duration = Duration::from_secs(10);
 
 /// An acknowledged append.
 struct Acked {
@@ -66,6 +70,7 @@ pub(crate) async fn lose_quorum_and_recover(
     world: &Arc<World>,
     context: &WorkloadContext,
     client: &Client,
+    keyspaces: &mut Keyspaces,
 ) -> Result<(), RunError> {
     run_status::enter_phase("disaster");
     let rng = world.rng.fork("disaster", 0);
@@ -76,6 +81,7 @@ pub(crate) async fn lose_quorum_and_recover(
     let acked = Arc::new(Mutex::new(Vec::new()));
     let stop = CancellationToken::new();
     let txns = Box::pin(RecoveryTxns::start(world, context, &stop)).await?;
+    keyspaces.start(ETCD_BUSY_DURATION);
     let mut writers = Vec::new();
     for number in FIRST_WRITER_CLIENT..FIRST_WRITER_CLIENT + WRITERS {
         let writer = Box::pin(context.connect(number)).await.map_err(violation)?;
@@ -128,11 +134,13 @@ pub(crate) async fn lose_quorum_and_recover(
     stop.cancel();
     futures::future::join_all(writers).await;
     Box::pin(txns.check(client, &recovery, disaster)).await?;
+    Box::pin(keyspaces.finish_recovery(&recovery)).await?;
 
     let acked = std::mem::take(&mut *acked.lock());
     check_writes(world, client, &recovery, &acked, disaster).await?;
     let refilled = recovery.refilled_shards();
-    let dumped = dump.iter().flat_map(|(_, dump)| &dump.rows).filter(|(_, (_, value))| !has_short_ttl(value));
+    let dumped = dump.iter().flat_map(|(_, dump)| &dump.rows);
+    let dumped = dumped.filter(|(key, (_, value))| !has_short_ttl(value) && !is_hidden(key.bytes()));
     for (key, (version, value)) in dumped.filter(|(key, _)| refilled.contains(&shard_of(world, &key.0))) {
         let found = client.get(key.0.clone()).await.map_err(violation)?;
         if found.as_ref().is_none_or(|found| (found.version, &found.value) != (*version, &value.0)) {

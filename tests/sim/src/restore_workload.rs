@@ -33,6 +33,7 @@ use flotilla_types::{EngineError, GroupId, Reader};
 use flotilla_workload::{WorkloadContext, has_short_ttl};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::etcd::Keyspaces;
 use crate::host::Crash;
 use crate::migration_workload::{self, read_dump};
 use crate::net::{HostId, address, connect};
@@ -60,6 +61,7 @@ pub(crate) async fn wipe_and_restore(
     world: &Arc<World>,
     context: &WorkloadContext,
     old: &Client,
+    keyspaces: &Keyspaces,
 ) -> Result<(), RunError> {
     let Some((url, dump)) = last_dump(world) else { return Ok(()) };
     run_status::enter_phase("restore");
@@ -87,6 +89,7 @@ pub(crate) async fn wipe_and_restore(
     }
     crate::clock_jump::reset_and_check(world, &client).await?;
     world.count("pages_restored", Box::pin(queues::check_restored(world)).await?);
+    Box::pin(keyspaces.check_restored(&dump)).await?;
     world.count("dumps_restored", 1);
     world.count("rows_restored", dump.rows.len() as u64);
     write_to_every_shard(world, &client).await?;

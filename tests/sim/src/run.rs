@@ -10,12 +10,14 @@ use flotilla_checker::history::{Fault, HistoryLine, Operation, RunEnd, RunInfo, 
 use flotilla_client::{Client, Code, ErrorKind};
 use flotilla_proto::ctrl_v1::NewGroup;
 use flotilla_workload::{
-    AdminOptions, AdminWorkload, HistorySink as _, TxnWorkload, Workload, WorkloadContext, final_reads,
+    AdminOptions, AdminWorkload, HistorySink as _, TxnWorkload, Workload, WorkloadContext, WorkloadOptions,
+    final_reads,
 };
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::etcd::Keyspaces;
 use crate::fault_matrix::MatrixCase;
 use crate::migration_workload::MigrationWorkload;
 use crate::monitor::Monitor;
@@ -184,13 +186,10 @@ async fn run_phases(
 
     run_status::enter_phase("safety");
     let mut queues = Box::pin(Queues::create(world)).await?;
+    let mut keyspaces = Box::pin(Keyspaces::create(world, None)).await?;
     queues.start();
-    let mut workload = flotilla_workload::WorkloadOptions { clients: plan.clients, ..plan.workload.clone() };
-    if plan.clock_jumps {
-        // Idempotency keys expire by the shard's time, which a clock jump moves hours ahead.
-        workload.repeat_per_mille = 0;
-    }
-    let workload = Workload::start(workload, context);
+    keyspaces.start(plan.fault_duration + FULL_LOAD_DURATION);
+    let workload = Workload::start(workload_options(plan), context);
     let mut txns = TxnWorkload::start(plan.txn_options(), context);
     let admins = AdminWorkload::start(admin_options(plan), context);
     let users = UserWorkload::start(world, &client);
@@ -256,6 +255,7 @@ async fn run_phases(
     world.count("unknown", stats.unknown);
     stats.counters.iter().for_each(|(name, count)| world.count(name, *count));
 
+    Box::pin(keyspaces.stop_writers()).await;
     Box::pin(converge(world, &client)).await?;
     run_status::enter_phase("final writes");
     write_to_every_shard(world, &client).await?;
@@ -264,6 +264,7 @@ async fn run_phases(
     read.map_err(|error| RunError::new("liveness", error))?;
     Box::pin(txns.finish(RECOVERY_TIMEOUT)).await.map_err(|reason| RunError::new("liveness", reason))?;
     Box::pin(queues.finish(world)).await?;
+    Box::pin(keyspaces.finish(world)).await?;
     if plan.redis {
         Box::pin(crate::equal_deadlines::check(world, &client, 30)).await?;
     }
@@ -276,7 +277,7 @@ async fn run_phases(
         Box::pin(crate::partial_failure::run(world, &client)).await?;
     }
     if case.is_none() {
-        Box::pin(run_last_phase(world, context, &client, &users)).await?;
+        Box::pin(run_last_phase(world, context, &client, &users, &mut keyspaces)).await?;
     }
     Ok(healed_ns)
 }
@@ -337,18 +338,23 @@ async fn run_last_phase(
     context: &WorkloadContext,
     client: &Client,
     users: &UserWorkload,
+    keyspaces: &mut Keyspaces,
 ) -> Result<(), RunError> {
     if world.plan.operator_errors {
         Box::pin(crate::operator_errors::bootstrap_again(world, client))
             .await
             .map_err(crate::operator_errors::violation)?;
     } else if world.plan.loses_quorum {
-        let disaster = Box::pin(crate::recovery_workload::lose_quorum_and_recover(world, context, client));
+        let disaster =
+            Box::pin(crate::recovery_workload::lose_quorum_and_recover(world, context, client, keyspaces));
         users.around_recovery(client, disaster).await?;
     } else if world.plan.restores {
         count_jobs(world);
         users
-            .around_restore(context, Box::pin(restore_workload::wipe_and_restore(world, context, client)))
+            .around_restore(
+                context,
+                Box::pin(restore_workload::wipe_and_restore(world, context, client, keyspaces)),
+            )
             .await?;
     }
     Ok(())
@@ -375,6 +381,15 @@ pub async fn shorten_retention(world: &World, client: &Client) {
             sleep(Duration::from_millis(100)).await;
         }
     }
+}
+
+fn workload_options(plan: &SimPlan) -> WorkloadOptions {
+    let mut options = WorkloadOptions { clients: plan.clients, ..plan.workload.clone() };
+    if plan.clock_jumps {
+        // Idempotency keys expire by the shard's time, which a clock jump moves hours ahead.
+        options.repeat_per_mille = 0;
+    }
+    options
 }
 
 pub(crate) fn admin_options(plan: &SimPlan) -> AdminOptions {

@@ -90,9 +90,13 @@ fn smaller_candidates(seed: u64, current: &Overrides) -> Vec<Overrides> {
     let current = &Overrides {
         continuous: plan.continuous,
         balances: current.balances.or(plan.balances.then_some(true)),
+        etcd: current.etcd.or(plan.etcd.then_some(true)),
         ..current.clone()
     };
     let mut candidates = Vec::new();
+    if plan.etcd {
+        candidates.push(Overrides { etcd: Some(false), clients: Some(plan.clients), ..current.clone() });
+    }
     if plan.balances {
         candidates.push(Overrides { balances: Some(false), ..current.clone() });
     }
@@ -154,6 +158,7 @@ mod tests {
                 + usize::from(plan.exports)
                 + usize::from(plan.schedules)
                 + usize::from(plan.restores)
+                + usize::from(plan.etcd)
                 + usize::from(plan.balances);
             extra_phases
                 + plan.fault_duration.as_millis() as usize

@@ -43,7 +43,7 @@ pub fn registered_node(world: &World, id: HostId) -> Option<NodeRecord> {
 /// Sends the registration that produced `record` to every controller node again.
 pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
     let register = {
-        let NodeRecord { node, address, peer_address, redis_address, zone, disk, .. } = record;
+        let NodeRecord { node, address, peer_address, redis_address, etcd_address, zone, disk, .. } = record;
         Register {
             cluster: world.cluster().to_string(),
             node,
@@ -51,6 +51,7 @@ pub async fn replay_registration(world: &Arc<World>, record: NodeRecord) {
             address,
             peer_address,
             redis_address,
+            etcd_address,
             zone,
             cluster_version_min: 1,
             cluster_version_max: record.cluster_version_max,

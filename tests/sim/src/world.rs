@@ -30,7 +30,8 @@ use crate::disk::{DiskFaults, SimDisk};
 use crate::host::{Crash, Host, NodeIncarnation, NodeStatus};
 use crate::migration_workload::StartedMigration;
 use crate::net::{
-    ByteStream, FIRST_CLIENT_HOST, HostId, HostNetwork, SimNet, address, forwarded_address, peer_address,
+    ByteStream, FIRST_CLIENT_HOST, HostId, HostNetwork, SimNet, address, etcd_address, forwarded_address,
+    peer_address,
 };
 use crate::objstore::{Sender, SimObjectStore};
 use crate::plan::{FaultClass, SimPlan};
@@ -585,6 +586,8 @@ impl World {
             http: None,
             redis: None,
             redis_advertise: None,
+            etcd: self.plan.etcd.then(|| etcd_address(id).parse().expect("a valid socket address")),
+            etcd_advertise: None,
             controllers: controllers.map(|node| (NodeId(node), peer_address(node))).collect(),
             zone: String::new(),
             enforce_access: self.plan.users,

@@ -21,6 +21,7 @@ mod continuous;
 mod direct_calls;
 mod disk;
 mod disk_space;
+mod etcd;
 mod full;
 mod initial_members;
 mod latency;
@@ -88,7 +89,9 @@ fn assert_passes(runner: &SeedRunner) -> RunnerResults {
 #[test]
 fn fixed_seeds_pass() {
     let results = assert_passes(&seed_runner(1..=16));
-    for name in ["crashes", "partitions", "moves", "txns_committed", "watch_events", "gateway_ops"] {
+    for name in
+        ["crashes", "partitions", "moves", "txns_committed", "watch_events", "gateway_ops", "etcd_writes"]
+    {
         assert!(results.counts.get(name) > Some(&0), "no seed reached {name}");
     }
 }

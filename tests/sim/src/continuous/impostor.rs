@@ -247,7 +247,7 @@ impl Impostor {
                 format!("{request:?} gave point {point:?} instead of the source's last, {expected:?}");
             return Err(RunError::new(CHECKER, message));
         }
-        Box::pin(compare_target(&self.source, cluster, point)).await
+        Box::pin(compare_target(&self.source, cluster, point)).await.map(drop)
     }
 }
 

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_checker::history::{Event, HistoryLine, Violation};
+use flotilla_checker::invariants::dump_consistency::DumpContents;
 use flotilla_client::Client;
 use flotilla_cloud_migration::{BackupSchedule, CutoverState, JobOptions, JobTarget};
 use flotilla_env::Rng;
@@ -39,6 +40,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::chain_log::PointId;
 use self::driver::Driver;
 use self::impostor::Impostor;
+use crate::etcd::Keyspaces;
 use crate::migration_workload::{MigrationWorkload, unlimited_options, url};
 use crate::plan::SimPlan;
 use crate::queues::{self, Queues};
@@ -183,6 +185,8 @@ async fn run_phases(
     let mut txns = TxnWorkload::start(plan.txn_options(), context);
     let users = UserWorkload::start(world, &source.client);
     let mut queues = Box::pin(Queues::create(world)).await?;
+    let successor = (scenario == Scenario::Cutover).then_some(&*target.world);
+    let mut keyspaces = Box::pin(Keyspaces::create(world, successor)).await?;
     let schedule = random_schedule(&rng);
     // Under heavy faults no dump succeeds, so most runs take their first base before them. An impostor
     // that came first would be the rightful writer.
@@ -192,6 +196,7 @@ async fn run_phases(
     }
     set_schedule(world, &rng, Some(schedule.clone())).await?;
     queues.start();
+    keyspaces.start(plan.fault_duration + run::FULL_LOAD_DURATION);
     let admins = AdminWorkload::start(run::admin_options(plan), context);
     let faults = async {
         let deadline = Instant::now() + plan.fault_duration;
@@ -220,7 +225,10 @@ async fn run_phases(
         let Some(point) = point? else { return Box::pin(users.finish()).await.and(healed_ns) };
         match scenario {
             Scenario::Cutover => Box::pin(replay_writes(world, target, point)).await,
-            _ => Box::pin(compare_target(world, target, point)).await?,
+            _ => {
+                let dump = Box::pin(compare_target(world, target, point)).await?;
+                Box::pin(keyspaces.read_restored(&target.world, &dump)).await?;
+            }
         }
         Box::pin(users.check_target(&target.world, &target.client, scenario)).await?;
         if scenario == Scenario::Promote && !plan.upgrade {
@@ -235,7 +243,7 @@ async fn run_phases(
     };
     // The clients stop even after a failure, because the checkers need the operations in flight.
     let outcome = Box::pin(outcome).await;
-    let stop = async { tokio::join!(workload.stop(), txns.stop_writers()).0 };
+    let stop = async { tokio::join!(workload.stop(), txns.stop_writers(), keyspaces.stop_writers()).0 };
     let stats = in_time(world, "the client calls", stop).await?;
     world.count("acked", stats.ok);
     let healed_ns = outcome?;
@@ -251,7 +259,9 @@ async fn run_phases(
     let read = final_reads(context, run::FIRST_READER_CLIENT, stats.keys, TIME_LIMIT).await;
     read.map_err(|error| RunError::new("liveness", error))?;
     Box::pin(txns.finish(TIME_LIMIT)).await.map_err(|reason| RunError::new("liveness", reason))?;
-    Box::pin(queues.finish(if scenario == Scenario::Cutover { &target.world } else { world })).await?;
+    let serving = if scenario == Scenario::Cutover { &target.world } else { world };
+    Box::pin(queues.finish(serving)).await?;
+    Box::pin(keyspaces.finish(serving)).await?;
     if let Some(impostor) = impostor {
         Box::pin(impostor.outlive_source(&driver, target)).await?;
         Box::pin(check_serves(world, target)).await?;
@@ -275,17 +285,18 @@ async fn end_successor_backup(source: &World, target: &Arc<World>, rng: &Rng) ->
     set_schedule(target, rng, None).await
 }
 
-/// Checks that the target holds exactly `point`.
-async fn compare_target(source: &World, target: &Cluster, point: PointId) -> Result<(), RunError> {
+/// Checks that the target holds exactly `point`, and returns the point's contents.
+async fn compare_target(source: &World, target: &Cluster, point: PointId) -> Result<DumpContents, RunError> {
     run_status::enter_phase("target checks");
     let dumps = source.chains.lock().dumps().map_err(|error| RunError::new(CHECKER, error))?;
     let unknown = || RunError::new(CHECKER, format!("the target is at point {point:?}, which has no base"));
     let dump = dumps.get(&point).ok_or_else(unknown)?;
     Box::pin(wait_for_convergence(&target.world, &target.client)).await?;
     source.count("rows_restored_from_points", dump.rows.len() as u64);
-    restore_workload::find_mismatch(&target.world, dump).map_or(Ok(()), |mismatch| {
-        Err(RunError::new(CHECKER, format!("the target differs from point {point:?}: {mismatch}")))
-    })
+    if let Some(mismatch) = restore_workload::find_mismatch(&target.world, dump) {
+        return Err(RunError::new(CHECKER, format!("the target differs from point {point:?}: {mismatch}")));
+    }
+    Ok(dump.clone())
 }
 
 /// Sends the source's last writes to the target again. The history checkers detect one that applies twice.

@@ -21,7 +21,7 @@ use super::{HostId, streaming};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The methods that are delivered frame by frame. All others are buffered and delivered like unary calls.
-const STREAMING_METHODS: [&str; 12] = [
+const STREAMING_METHODS: [&str; 13] = [
     "StreamAppends",
     "CheckLeaders",
     "InstallSnapshot",
@@ -34,7 +34,11 @@ const STREAMING_METHODS: [&str; 12] = [
     "ReadFile",
     "Steps",
     "Forward",
+    "LeaseKeepAlive",
 ];
+
+/// The prefixes of the methods that applications call.
+const APPLICATION_PATHS: [&str; 4] = ["/flotilla.v1.", "/flotilla.etcd.v1.", "/etcdserverpb.", "/v3lockpb."];
 
 /// When a chunk of a large frame last arrived on a connection whose link has a limited bandwidth.
 pub(super) type LastProgress = Arc<parking_lot::Mutex<Option<Instant>>>;
@@ -302,7 +306,8 @@ async fn unary(
         return drop_message(&conn, Direction::ToServer, sent_ns).await;
     }
     // A duplicate stands for a retry by Flotilla's own code. Nothing repeats an application's gateway call.
-    if !parts.uri.path().starts_with("/flotilla.v1.") && conn.net.should_duplicate() {
+    let is_application = APPLICATION_PATHS.iter().any(|prefix| parts.uri.path().starts_with(prefix));
+    if !is_application && conn.net.should_duplicate() {
         send_duplicate(conn.clone(), server.clone(), parts.clone(), data.clone());
     }
     conn.record_arrival(Direction::ToServer, sent_ns, &data);

@@ -67,6 +67,11 @@ pub fn peer_address(node: HostId) -> String {
     format!("{}:7400", ip(node))
 }
 
+/// Returns the address of a node's etcd API.
+pub fn etcd_address(node: HostId) -> String {
+    format!("{}:7501", ip(node))
+}
+
 /// Returns a connection from the host of `env` to `address`, for a gRPC stub.
 pub fn connect(env: &Environment, address: &str) -> GrpcService {
     env.network.connect(address, ConnectionClass::Client).expect("a node's address is valid")

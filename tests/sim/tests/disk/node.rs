@@ -62,6 +62,8 @@ fn options() -> NodeOptions {
         http: None,
         redis: None,
         redis_advertise: None,
+        etcd: None,
+        etcd_advertise: None,
         controllers: vec![(NodeId(1), "10.0.0.1:301".to_owned())],
         zone: String::new(),
         enforce_access: false,
