@@ -160,24 +160,12 @@ impl<'t> ShardWriteBatch<'_, 't> {
         let first_revision = if is_raised_counter(self.state.counter) { self.state.counter } else { 1 };
         let context = Context { time_ms: rows.time_ms, first_revision };
         let (response, changes) = flotilla_keyspace::write(&rows, &op.key, &request, context)?;
-        if matches!(request.kind, Some(Kind::Create(_))) && self.revives_garbage(&changes)? {
-            let message = "a keyspace with this generation has just been deleted; create it again";
-            return Ok((Reply::refused(Code::Invalid, message), None));
-        }
         Ok(match response.encoded_len() {
             bytes if bytes > RESPONSE_BYTES_MAX => {
                 (too_large("the response to a write", bytes, RESPONSE_BYTES_MAX), None)
             }
             _ => (reply_with(&response), Some(changes)),
         })
-    }
-
-    // Returns whether `changes` store a header whose rows are being deleted, as a late repeat of a creation
-    // would.
-    fn revives_garbage(&self, changes: &Changes) -> Result<bool, EngineError> {
-        let Some((key, Some(header))) = &changes.header else { return Ok(false) };
-        let Some(garbage) = garbage_key_of(key, generation_of(header)) else { return Ok(false) };
-        Ok(self.locate(&garbage)?.header().is_some())
     }
 
     /// Stores `changes` under one new version, and records the events of the command so far.

@@ -392,10 +392,6 @@ impl PerformanceHints<Command, Query> for ShardKv {
     fn may_block(command: &Command) -> bool {
         match &command.kind {
             Some(Kind::InsertShards(chunk)) => crate::install::may_block(chunk),
-            // A small request can delete a range or revoke a lease of many keys.
-            Some(Kind::Write(api::Write { op: Some(Op { kind: Some(OpKind::Keyspace(op)) }), .. })) => {
-                op.effect() == api::op::Effect::Removes
-            }
             kind => matches!(kind, Some(Kind::Expire(_) | Kind::FollowRestore(_))),
         }
     }

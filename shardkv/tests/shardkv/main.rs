@@ -13,6 +13,7 @@ mod feed;
 mod idempotency;
 mod increment_and_expire;
 mod keep_alive;
+mod keyspaces;
 mod large_replies;
 mod read_amplification;
 mod recovery;
