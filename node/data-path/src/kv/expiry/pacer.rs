@@ -7,12 +7,15 @@
 //!   keys that expire together, slowly enough that clients do not notice. The next permit waits for the
 //!   commit of the last one, so commands cannot pile up on a slow host.
 //! - The shard's own rate, which is twice the rate at which clients are writing keys with a TTL to it. Expiry
-//!   therefore keeps up with any sustained load, at a cost proportional to that load.
+//!   therefore keeps up with any sustained load, at a cost proportional to that load. Every change of an etcd
+//!   keyspace counts as such a key, because its history is purged in the same way.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use flotilla_etcd_messages::keyspace;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Command, Op, command};
 use flotilla_raft_store::Group;
@@ -20,6 +23,7 @@ use flotilla_shardkv::{Action, KvLimits, Outcome, ShardKv};
 use flotilla_types::keys::is_hidden;
 use flotilla_types::{ShardId, StateMachine};
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -167,20 +171,34 @@ impl ExpiryPacer {
 fn commands_to_expire(op: &Op) -> f64 {
     let [value, _] = match &op.kind {
         Some(Kind::Txn(txn)) => return txn.ops().map(commands_to_expire).sum(),
+        Some(Kind::Keyspace(op)) => return commands_to_remove(changes_in(&op.request), op.request.len()),
         Some(kind) if kind.has_ttl() => kind.values(),
         // Any page may become garbage, which `Expire` deletes too.
         Some(kind @ Kind::Put(put)) if is_hidden(&put.key) => kind.values(),
         Some(_) | None => return 0.0,
     };
+    commands_to_remove(1, value.len())
+}
+
+fn commands_to_remove(rows: usize, bytes: usize) -> f64 {
     let limits = KvLimits::default();
-    (value.len() as f64 / limits.expire_bytes_max as f64).clamp(1.0 / limits.expire_keys_max as f64, 1.0)
+    (bytes as f64 / limits.expire_bytes_max as f64).min(1.0).max(rows as f64 / limits.expire_keys_max as f64)
+}
+
+/// Estimates the changes that a request adds to a keyspace's history, each of which `Expire` later purges.
+fn changes_in(request: &Bytes) -> usize {
+    match keyspace::Request::decode(request.clone()).ok().and_then(|request| request.kind) {
+        Some(keyspace::request::Kind::Txn(txn)) => txn.success.len().max(txn.failure.len()),
+        _ => 1,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
 
-    use flotilla_proto::kv_v1::Put;
+    use flotilla_etcd_messages::rpc::{RequestOp, TxnRequest};
+    use flotilla_proto::kv_v1::{KeyspaceOp, Put};
     use futures::future::join_all;
     use tokio::time::sleep;
 
@@ -211,6 +229,15 @@ mod tests {
         let all = futures::future::join(write, join_all((0..64).map(&expire)));
         assert!(timeout(Duration::from_secs(SECONDS), all).await.is_err());
         (removed[0].get() / SECONDS, removed[1].get() / SECONDS)
+    }
+
+    #[test]
+    fn each_operation_of_an_etcd_transaction_counts_as_a_key() {
+        let txn = TxnRequest { success: vec![RequestOp::default(); 128], ..TxnRequest::default() };
+        let request = keyspace::Request { kind: Some(keyspace::request::Kind::Txn(txn)), is_copy: false };
+        let op = KeyspaceOp { request: request.encode_to_vec().into(), ..KeyspaceOp::default() };
+        let commands = commands_to_expire(&Op { kind: Some(Kind::Keyspace(op)) });
+        assert_eq!((commands * KvLimits::default().expire_keys_max as f64) as usize, 128);
     }
 
     #[tokio::test(start_paused = true)]
