@@ -10,6 +10,7 @@ use flotilla_e2e::cluster::binary::CommandOutput;
 use flotilla_e2e::cluster::{Cluster, binary, eventually, key_in_shard, secure, shards_of};
 use flotilla_e2e::migration_fixture::{TIMEOUT, TestStore};
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
+use serde_json::json;
 
 const README: &str = include_str!("../../../../../README.md");
 const SHARDS: u32 = 2;
@@ -34,8 +35,17 @@ async fn until_not_serving(cluster: &Cluster, node: u64) {
     .await;
 }
 
+/// Puts a key into the default etcd keyspace, and returns the revision and the key's previous version.
+async fn etcd_put(cluster: &Cluster) -> (u64, u64) {
+    let request = json!({ "key": "aw==", "prev_kv": true });
+    let (status, response) = cluster.etcd_json(1, None, None, "kv/put", &request).await;
+    assert_eq!(status, 200, "{response}");
+    let number = |path| response.pointer(path).and_then(|it| it.as_str()?.parse().ok()).unwrap_or(0);
+    (number("/header/revision"), number("/prev_kv/version"))
+}
+
 async fn start_standby(url: &str) -> Cluster {
-    let standby = Cluster::builder().nodes(2).controllers(1).shards(SHARDS).http().start().await;
+    let standby = Cluster::builder().nodes(2).controllers(1).shards(SHARDS).http().etcd().start().await;
     standby.join(&standby.client().await, &[(1, &[1])]).await;
     until_printed(&standby, &["restore", url, "--follow"], "is a standby").await;
     until_not_serving(&standby, 2).await;
@@ -44,10 +54,12 @@ async fn start_standby(url: &str) -> Cluster {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_a_promotion_nor_a_recovery_opens_a_second_cluster() {
-    let source = Cluster::builder().nodes(4).controllers(1).shards(SHARDS).http().start().await;
+    let source = Cluster::builder().nodes(4).controllers(1).shards(SHARDS).http().etcd().start().await;
     let client = source.client().await;
     source.join(&client, &[(1, &[1, 2, 3]), (2, &[4])]).await;
     let key = key_in_shard(shards_of(&source.config(&client).await, 1)[0], SHARDS, 0);
+    assert_eq!(etcd_put(&source).await, (2, 0));
+    source.flotilla(&["export", "-"]).await.expect(0, &["omits the keyspace default"]);
     let url = source.backup_url("continuous");
     source.flotilla(&["backup", "schedule", &url, "--continuous=1s"]).await.expect(0, &[]);
     let (standby, second) = tokio::join!(Box::pin(start_standby(&url)), Box::pin(start_standby(&url)));
@@ -61,12 +73,19 @@ async fn neither_a_promotion_nor_a_recovery_opens_a_second_cluster() {
 
     // Node 3 misses the fence.
     assert_eq!(source.http(4, SERVING, "").await.0, 200);
+    assert_eq!(etcd_put(&source).await, (3, 1));
     source.stop(&[3]).await;
     let to = standby.endpoints().join(",");
     source.flotilla(&["migration", "cutover", "--to", &to]).await.expect(0, &["fenced for good", &own]);
     assert_eq!(source.http(4, SERVING, "").await.0, 503);
     assert_eq!(source.http(4, "GET /readyz", "").await.0, 200);
     second.flotilla(&["restore", "--promote"]).await.expect(1, &["a cutover has fenced the source"]);
+
+    // Only the cutover can know that no later revision has been issued.
+    assert_eq!(etcd_put(&standby).await, (4, 2));
+    second.flotilla(&["restore", "--promote", "--force"]).await.expect(0, &[]);
+    let (revision, version) = etcd_put(&second).await;
+    assert!(revision > 1 << 40 && version > 0, "revision {revision} after version {version}");
 
     // It becomes the only replica of group 1, and the record is lost. Only group 2 knows of the cutover.
     source.kill9(&[1, 2]);
