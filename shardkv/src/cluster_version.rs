@@ -90,8 +90,8 @@ fn follow_version(step: &FollowStep) -> u32 {
     }
 }
 
-// A backup may be from a cluster with keyspaces. An older replica cannot decode their headers, and would treat
-// their leases and their large responses differently.
+// A backup may be from a cluster with keyspaces. An older replica cannot decode their headers, and would
+// treat their leases and their large responses differently.
 fn rows_version(batch: &RestoreRows) -> u32 {
     let is_large = |value: &Bytes| value.len() >= SessionRow::WEIGHT_BYTES;
     let is_of_keyspace = |row: &Row| match (row.kind(), &row.value) {

@@ -1,5 +1,5 @@
-//! Etcd keyspaces in a shard. `flotilla-keyspace` tests their rules, and these tests their storage. After every
-//! command, the testkit checks the counts and indexes, and that a restarted replica has the same state.
+//! Etcd keyspaces in a shard. `flotilla-keyspace` tests their rules, and these tests their storage. After
+//! every command, the testkit checks the counts and indexes, and that a restarted replica is the same.
 
 use bytes::Bytes;
 use flotilla_etcd_messages::keyspace::failure::Reason;
@@ -18,7 +18,7 @@ use flotilla_shardkv::api::op::{Effect, KeyspaceOp, Kind as OpKind, Put};
 use flotilla_shardkv::api::recovery::{FinishRefill, Pause, RecoveryStep, Reset, StepKind};
 use flotilla_shardkv::api::restore::{PublishRestore, RestoreRows};
 use flotilla_shardkv::api::{Code, Command, IdempotencyKey, Query, QueryResult, Reply, ScanQuery, ValueType};
-use flotilla_shardkv::{KvLimits, Options, ShardKv};
+use flotilla_shardkv::{Action, KvLimits, Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{
     self, Group, Replica, TestCluster, apply_entries, atomic, invariants, keep_alive, write_of,
 };
@@ -534,7 +534,8 @@ fn recovery_never_serves_the_keyspace_of_a_partial_copy() {
 
 fn any_call() -> impl Strategy<Value = Call> {
     prop_oneof![
-        6 => ("[abc]", "v{0,40}", prop_oneof![Just(0), Just(LEASE)]).prop_map(|(key, value, lease)| put(&key, &value, lease)),
+        6 => ("[abc]", "v{0,40}", prop_oneof![Just(0), Just(LEASE)])
+            .prop_map(|(key, value, lease)| put(&key, &value, lease)),
         1 => Just(delete_all()),
         2 => Just(grant()),
         1 => Just(Call::Revoke(LeaseRevokeRequest { id: LEASE })),
@@ -546,7 +547,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 12, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn moved_and_archived_keyspace_equals_one_that_stayed(steps in prop::collection::vec((any_call(), 0..8_u8), 1..20)) {
+    fn moved_and_archived_keyspace_equals_one_that_stayed(
+        steps in prop::collection::vec((any_call(), 0..8_u8), 1..20),
+    ) {
         let mut still = tenant();
         let mut moved = tenant();
         moved.cluster.chunk_bytes = 600;
@@ -562,7 +565,7 @@ proptest! {
             for gid in [GroupId(1), GroupId(2)].into_iter().filter(|_| step >= 4) {
                 // An `Expire` would make the two shards differ.
                 let actions = moved.cluster.group(gid).expect("the group exists").leader.kv.actions();
-                for action in actions.iter().filter(|it| !matches!(it, flotilla_shardkv::Action::Expire { .. })) {
+                for action in actions.iter().filter(|it| !matches!(it, Action::Expire { .. })) {
                     moved.cluster.step(gid, action);
                 }
             }
@@ -575,7 +578,8 @@ proptest! {
         }
         let rows = [&mut moved, &mut still].map(|shard| {
             shard.pass(0);
-            keys(&shard.cluster).into_iter().map(|(key, row)| (key, row.value, row.expires_at_ms)).collect::<Vec<_>>()
+            let rows = keys(&shard.cluster).into_values();
+            rows.map(|row| (row.key, row.value, row.expires_at_ms)).collect::<Vec<_>>()
         });
         prop_assert_eq!(&rows[0], &rows[1]);
     }

@@ -30,8 +30,8 @@ pub enum Query {
         /// How to treat an exclusive lock on the key.
         locks: LockMode,
     },
-    /// Runs a request that changes nothing in an etcd keyspace. The result is always a [`QueryResult::Reply`]:
-    /// a refusal, or `Ok` with the encoded response as its value and the header's version as its version.
+    /// Runs a request that changes nothing in an etcd keyspace. The result is a [`QueryResult::Reply`]: a
+    /// refusal, or `Ok` with the encoded response as its value and the header's version as its version.
     Keyspace {
         /// The keyspace's shard.
         shard: ShardId,
@@ -39,7 +39,7 @@ pub enum Query {
         key: Bytes,
         /// An encoded `flotilla.etcd.v1.Request`.
         request: Bytes,
-        /// The leader's Unix time in milliseconds, or 0 if unknown. Only a lease's remaining TTL depends on it.
+        /// The leader's Unix time in milliseconds, or 0. Only a lease's remaining TTL depends on it.
         now_ms: u64,
     },
     /// Reads a page of the keys of several shards, in ascending order.
