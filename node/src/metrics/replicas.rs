@@ -187,7 +187,7 @@ fn encode_shards(page: &mut Page<'_>, report: &GetStatusResponse) -> fmt::Result
     )?;
     page.gauges(
         "flotilla_replica_collection_pages",
-        "Pages of Redis collections, including those of deleted ones whose space has not been reclaimed.",
+        "Pages of Redis collections and rows of etcd keyspaces, including deleted ones that still take space.",
         by_shard_group(report, |_, group| group.shards.iter().map(|it| it.collection_pages).sum::<u64>()),
     )?;
     page.gauges(
