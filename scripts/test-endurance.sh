@@ -32,5 +32,5 @@ request() {
 request -X POST "$BUCKET"
 request --fail -X PUT --data-binary ready "${BUCKET}ready"
 request "$AWS_ENDPOINT_URL"
-"$LAB" chaos --redis --migrations dumps --require-all-faults "$@" ||
+"$LAB" chaos --redis --etcd --migrations dumps --require-all-faults "$@" ||
     { keep=1; echo "the object store's log and data are in $DIR" >&2; exit 1; }

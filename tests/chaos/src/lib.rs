@@ -103,6 +103,8 @@ pub struct ChaosOptions {
     pub moves: bool,
     /// Whether most clients speak the Redis protocol, and others run job queues.
     pub redis: bool,
+    /// Whether the nodes serve the etcd API, and further clients use it.
+    pub etcd: bool,
     /// The object store for continuous cloud migrations. `None` disables migrations.
     pub store: Option<ObjectStoreOptions>,
     /// The minimum number of acknowledged operations per second before the first fault. The run must also
@@ -134,7 +136,7 @@ pub struct ChaosReport {
     pub redis_counts: BTreeMap<String, u64>,
     /// The HTTP requests. See [`flotilla_workload::HttpTarget::counts`].
     pub http_counts: BTreeMap<String, u64>,
-    /// How often the checks `locks`, `queues`, `pubsub` and `http-watch` passed.
+    /// How often the checks `locks`, `queues`, `pubsub`, `etcd` and `http-watch` passed.
     pub rounds: BTreeMap<String, u64>,
     /// The nodes' memory, open files and disk use.
     pub usage: UsageOverTime,
@@ -173,6 +175,7 @@ impl ChaosOptions {
             (self.require_all_faults, " --require-all-faults"),
             (!self.moves, " --no-moves"),
             (self.redis, " --redis"),
+            (self.etcd, " --etcd"),
             (self.loopback, " --loopback"),
             (self.disable_fsync, " --self-check"),
         ];

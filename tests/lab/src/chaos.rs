@@ -91,6 +91,9 @@ pub struct ChaosArgs {
     /// EVAL. Further clients run job queues and pub/sub
     #[arg(long)]
     redis: bool,
+    /// Also run etcd clients: transactions, compactions, leases, locks and watches on one keyspace after another
+    #[arg(long)]
+    etcd: bool,
     /// Continuously run cloud migrations to this S3 bucket, and cancel some of them. The server and keys are
     /// read from AWS_ENDPOINT_URL (http only), AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
     #[arg(long, value_name = "BUCKET")]
@@ -196,6 +199,7 @@ fn options(args: &ChaosArgs, capabilities: &HostCapabilities) -> Result<ChaosOpt
         history_path: args.history.clone(),
         moves: !args.no_moves,
         redis: args.redis,
+        etcd: args.etcd,
         throughput_min: if args.self_check {
             0.0
         } else {

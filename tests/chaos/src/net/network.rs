@@ -21,6 +21,7 @@ pub(crate) enum NodePort {
     Peer,
     Http,
     Redis,
+    Etcd,
 }
 
 impl NodePort {
@@ -31,6 +32,7 @@ impl NodePort {
             Self::Http => (7100, 7101),
             Self::Redis => (7200, 7201),
             Self::Peer => (7300, 7301),
+            Self::Etcd => (7500, 7501),
         }
     }
 }

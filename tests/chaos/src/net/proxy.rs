@@ -43,7 +43,7 @@ impl Proxy {
         // This fails only if the connection is already closed.
         let Ok(local_addr) = downstream.local_addr() else { return };
         let from = match self.port {
-            NodePort::Client | NodePort::Http | NodePort::Redis => CLIENTS,
+            NodePort::Client | NodePort::Http | NodePort::Redis | NodePort::Etcd => CLIENTS,
             // The search is slow on loopback. On an async worker it would delay all other connections, whose
             // owners would then time out and open more.
             NodePort::Peer => {

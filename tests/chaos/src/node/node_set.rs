@@ -45,6 +45,8 @@ pub(crate) struct NodeSetOptions {
     pub http_addresses: BTreeMap<u64, String>,
     /// Whether the nodes serve the Redis protocol.
     pub redis: bool,
+    /// Whether the nodes serve the etcd API.
+    pub etcd: bool,
     /// Whether each node gets a dedicated loop disk.
     pub disks: bool,
     /// The cluster id, as 32 hexadecimal digits.
@@ -59,6 +61,8 @@ pub(crate) struct Node {
     http: Option<NodeAddresses>,
     /// The addresses of the Redis port, if the node has one.
     redis: Option<NodeAddresses>,
+    /// The addresses of the etcd port, if the node has one.
+    etcd: Option<NodeAddresses>,
     pub process: ServerProcess,
     pub spec: ProcessSpec,
     /// See [`NodeSet::set_build`].
@@ -105,11 +109,13 @@ impl NodeSet {
         let mut peers = BTreeMap::new();
         let mut http = BTreeMap::new();
         let mut redis = BTreeMap::new();
+        let mut etcd = BTreeMap::new();
         for node in 1..=options.nodes {
             let grpc_ports = [(NodePort::Client, &mut addresses), (NodePort::Peer, &mut peers)];
             let http_port = options.http_addresses.is_empty().then_some((NodePort::Http, &mut http));
             let redis_port = options.redis.then_some((NodePort::Redis, &mut redis));
-            for (port, all) in grpc_ports.into_iter().chain(http_port).chain(redis_port) {
+            let etcd_port = options.etcd.then_some((NodePort::Etcd, &mut etcd));
+            for (port, all) in grpc_ports.into_iter().chain(http_port).chain(redis_port).chain(etcd_port) {
                 let (bound, listener) = network.bind_proxy(node, port).await?;
                 all.insert(node, bound.clone());
                 let network = network.clone();
@@ -125,8 +131,7 @@ impl NodeSet {
                 node,
                 &addresses[&node],
                 &peers,
-                http.remove(&node),
-                redis.remove(&node),
+                [&mut http, &mut redis, &mut etcd].map(|all| all.remove(&node)),
                 &network,
             );
             nodes.insert(node, creating.await?);
@@ -184,6 +189,11 @@ impl NodeSet {
     /// Returns the proxy addresses of the HTTP ports.
     pub fn http_endpoints(&self) -> Vec<String> {
         self.nodes.values().filter_map(|node| Some(node.http.as_ref()?.proxy.to_string())).collect()
+    }
+
+    /// Returns the proxy addresses of the etcd ports.
+    pub fn etcd_endpoints(&self) -> Vec<String> {
+        self.nodes.values().filter_map(|node| Some(node.etcd.as_ref()?.proxy.to_string())).collect()
     }
 
     /// Returns the proxy addresses of the Redis ports.
@@ -297,8 +307,7 @@ async fn create_node(
     node: u64,
     addresses: &NodeAddresses,
     peers: &BTreeMap<u64, NodeAddresses>,
-    http: Option<NodeAddresses>,
-    redis: Option<NodeAddresses>,
+    [http, redis, etcd]: [Option<NodeAddresses>; 3],
     network: &Network,
 ) -> Result<Node> {
     let controllers = peers.range(..=CONTROLLERS).map(|(id, peer)| (*id, peer.proxy.to_string()));
@@ -313,7 +322,7 @@ async fn create_node(
         peer_advertise: peers[&node].proxy.to_string(),
         http: options.http_addresses.get(&node).cloned().or_else(|| Some(http.as_ref()?.listen.to_string())),
         redis: redis.as_ref().map(|redis| redis.listen.to_string()),
-        etcd: None,
+        etcd: etcd.as_ref().map(|etcd| etcd.listen.to_string()),
         controllers: controllers.collect(),
         shards: options.shards,
         zone: String::new(),
@@ -332,12 +341,16 @@ async fn create_node(
     if let Some(redis) = &redis {
         arguments.extend(["--redis-advertise".to_owned(), redis.proxy.to_string()]);
     }
+    if let Some(etcd) = &etcd {
+        arguments.extend(["--etcd-advertise".to_owned(), etcd.proxy.to_string()]);
+    }
     let netns = network.netns(node).map(|netns| netns.file());
     let spec = ProcessSpec { dir, data, arguments, netns };
     Ok(Node {
         addresses: addresses.clone(),
         http,
         redis,
+        etcd,
         process,
         spec,
         build: Mutex::new(Some(Build::Old)),

@@ -86,6 +86,7 @@ impl ObservedCluster {
             history_path: None,
             moves: false,
             redis: false,
+            etcd: false,
             store: None,
             throughput_min: 0.0,
             loopback: true,

@@ -321,6 +321,7 @@ fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) ->
         settings,
         http_addresses: (1..).zip(params.http_addresses.clone()).collect(),
         redis: params.serves_redis,
+        etcd: options.etcd,
         disks: params.use_loop_disks,
         cluster: format!("{:016x}{:016x}", rng.next_u64(), rng.next_u64()),
     }

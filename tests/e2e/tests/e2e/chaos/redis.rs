@@ -4,12 +4,13 @@ use serde_json::Value;
 
 use super::{RunDir, run_chaos};
 
-/// Runs the chaos harness with Redis clients, and returns its report after checking that the run did real
-/// work. The harness waits for 500 replies after each fault and for every form of request, so a slow host
-/// only takes longer.
+/// Runs the chaos harness with Redis and etcd clients, and returns its report after checking that the run did
+/// real work. The harness waits for 500 replies after each fault and for every form of request, so a slow
+/// host only takes longer.
 async fn run_with_redis_clients(faults: &str, args: &[&str]) -> Value {
     let dir = RunDir::new();
-    let common = ["--redis", "--loopback", "--groups", "2", "--clients", "10", "--min-throughput", "5"];
+    let common =
+        ["--redis", "--etcd", "--loopback", "--groups", "2", "--clients", "10", "--min-throughput", "5"];
     let fault_args = ["--require-all-faults", "--faults", faults];
     let report = run_chaos(dir.path(), &[&common, &fault_args, args]).await.expect(0, &["running"]).json();
     let count = |name: &str| report["redis"][name].as_u64().unwrap_or(0);
@@ -20,6 +21,7 @@ async fn run_with_redis_clients(faults: &str, args: &[&str]) -> Value {
     assert!(report["admin_changes"].as_u64() > Some(0), "no admin operation committed: {report}");
     assert!(report["rounds"]["pubsub"].as_u64() > Some(0), "{report}");
     assert!(report["rounds"]["failover"].as_u64() > Some(0), "{report}");
+    assert!(report["rounds"]["etcd"].as_u64() > Some(0), "{report}");
     assert!(report["rounds"]["queues"].as_u64() > Some(0), "{report}");
     for checker in ["wgl", "append", "list-append", "bank", "watch"] {
         let mut verdicts = report["verdicts"].as_array().into_iter().flatten().filter_map(Value::as_str);
