@@ -21,6 +21,8 @@
 //! | [`topology`] | the file in which a node caches the topology |
 //! | [`import`] | an input file of `flotilla import` |
 //! | [`redis`] | the bytes that a Redis client sends |
+//! | [`keyspace`] | requests to an etcd keyspace, whose invariants are checked after each |
+//! | [`etcd_json`] | the JSON body of an etcd request |
 //!
 //! Targets for private decoders live in the crates that own them: `flotilla_raft_store::fuzzing` for Raft
 //! messages, the log and snapshots.
@@ -32,8 +34,10 @@ mod choices;
 pub mod ctrler;
 pub mod cursor;
 pub mod dump;
+pub mod etcd_json;
 pub mod history;
 pub mod import;
+pub mod keyspace;
 pub mod kv;
 pub mod redis;
 pub mod rows;

@@ -106,6 +106,16 @@ fn redis_corpus_replays() {
 }
 
 #[test]
+fn keyspace_corpus_replays() {
+    replay("keyspace", fuzz::keyspace::run, 300);
+}
+
+#[test]
+fn etcd_json_corpus_replays() {
+    replay("etcd-json", fuzz::etcd_json::run, 100);
+}
+
+#[test]
 fn settings_corpus_replays() {
     replay("settings", fuzz::settings::run, 100);
 }
