@@ -63,7 +63,8 @@ pub struct Context {
     pub first_revision: u64,
 }
 
-/// What [`expire`](crate::expire) may still do. It may exceed this for one lease, whose keys must go in one revision.
+/// What [`expire`](crate::expire) may still do. It may exceed this for one lease, whose keys must go
+/// in one revision.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
     /// The number of rows to delete.

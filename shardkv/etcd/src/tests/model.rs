@@ -209,7 +209,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn every_readable_revision_matches_the_model_while_purging_runs(steps in prop::collection::vec(step(), 0..60)) {
+    fn every_readable_revision_matches_the_model_while_purging_runs(
+        steps in prop::collection::vec(step(), 0..60),
+    ) {
         let mut shard = Shard::new();
         let mut model = Model::new();
         for step in steps {
@@ -239,7 +241,8 @@ proptest! {
         for (steps, key) in during.into_iter().zip(["a", "b", "c", "d"]) {
             let imported = model.revision;
             steps.into_iter().for_each(|step| model.step(&mut source, step));
-            for revision in model.events_from(imported + 1).chunk_by(|a, b| revision_of(a) == revision_of(b)) {
+            let events = model.events_from(imported + 1);
+            for revision in events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
                 for (part, events) in (0..).zip(revision.chunks(2)) {
                     let events = events.to_vec();
                     import(ImportRequest { id: ID, events, first_sub: 2 * part, ..Default::default() });

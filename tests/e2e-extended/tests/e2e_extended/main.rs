@@ -30,6 +30,7 @@ mod full {
 mod interop {
     mod browser;
     mod clock_jump;
+    mod etcd;
     mod http_api;
     mod migration;
     mod python;
