@@ -133,6 +133,8 @@ pub enum Command {
     Import(ImportArgs),
     /// Write the keys to a file, as they are at one instant
     Export(ExportArgs),
+    /// Create, list and delete the keyspaces of the etcd API, and copy a running etcd into one
+    Etcd(crate::etcd::EtcdArgs),
     /// Administer groups, shards, replicas, nodes and cluster settings
     Ctl(CtlArgs),
     /// Manage users, their tokens and revoked certificates

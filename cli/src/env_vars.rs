@@ -15,7 +15,8 @@ const PREFIX: &str = "FLOTILLA_";
 /// An empty value of this variable is meaningful: it keeps `flotilla up` from supplying a default.
 const MAY_BE_EMPTY: &str = "FLOTILLA_BACKUP_DIRS";
 /// The variables that belong to no flag. The last two configure the build.
-const WITHOUT_FLAG: [&str; 8] = [
+const WITHOUT_FLAG: [&str; 9] = [
+    crate::etcd::PASSWORD_VAR,
     crate::lock::TOKEN_VAR,
     "FLOTILLA_LOG",
     STORE_TOKEN_VAR,

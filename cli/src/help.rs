@@ -12,7 +12,7 @@ type Sections = &'static [(&'static str, &'static str)];
 const TOP_LEVEL: Sections = &[
     ("Setup", "up down node init"),
     ("Key-value", "get put delete scan append increment expire ttl txn watch lock"),
-    ("Administration", "status ctl check doctor recover"),
+    ("Administration", "status ctl etcd check doctor recover"),
     ("Backup and transfer", "backup restore migration import export"),
     ("Security", "cert user role"),
     ("Shell", "completions"),
@@ -39,6 +39,7 @@ const SYNONYMS: &[(&str, &str)] = &[
     ("down", "stop shutdown"),
     ("node", "serve server"),
     ("status", "health info ping"),
+    ("etcd", "keyspace keyspaces tenant tenants"),
     ("ctl join", "join"),
     ("ctl leave", "leave"),
     ("ctl move", "move"),

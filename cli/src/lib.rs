@@ -35,6 +35,7 @@ mod down;
 pub mod duration;
 pub mod endpoints;
 mod env_vars;
+mod etcd;
 pub mod exit;
 mod export;
 mod help;
@@ -195,6 +196,7 @@ async fn dispatch(Args { mut global, command }: Args) -> Result<()> {
         Command::Lock(args) => Box::pin(lock::run(&global, args)).await,
         Command::Import(args) => Box::pin(import::run(&global, args)).await,
         Command::Export(args) => Box::pin(export::run(&global, args)).await,
+        Command::Etcd(args) => Box::pin(etcd::run(&global, args)).await,
         Command::Ctl(args) => Box::pin(ctl::run(&global, args.command)).await,
         Command::User(args) => Box::pin(users::run_user(&global, args)).await,
         Command::Role(args) => Box::pin(users::run_role(&global, args)).await,

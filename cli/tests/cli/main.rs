@@ -3,6 +3,7 @@
 
 mod cert;
 mod environment;
+mod etcd;
 mod files;
 mod finalize;
 mod help;

@@ -1,0 +1,331 @@
+//! `flotilla etcd copy`: copies any etcd API into a keyspace, while the source is in use.
+//!
+//! 1. **List.** The keyspace starts at the source's revision, and a watch brings every later change. Each
+//!    page of keys is read at the source's current revision, and imported once the watch has brought the
+//!    keyspace to the same one. So the source need not keep an old revision, however long the listing takes.
+//! 2. **Follow.** The watch goes on until the operator has stopped the source's writers.
+//! 3. **Compare.** All pages are read again in the same way, from both sides. The source may now change only
+//!    by the expiry of leases, which the watch still brings. Any other change ends this step.
+//! 4. **Open.** The leases are copied and compared. The keyspace opens if the source's revision has not
+//!    moved since.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use flotilla_admin::keyspaces::Keyspaces;
+use flotilla_etcd_messages::mvcc::Event;
+use flotilla_etcd_messages::mvcc::event::EventType;
+use flotilla_proto::format;
+use serde_json::json;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+
+use super::connection::{Connector, SourceArgs};
+use super::source::{Page, Source};
+use super::target::{Target, ttl_by_id};
+use super::watch::{Compacted, Watch};
+use super::{parse_name, parse_quota, to_json};
+use crate::progress::Progress;
+use crate::{GlobalArgs, connect, exit, output};
+
+const AFTER_HELP: &str = "\
+The command copies all keys and then follows the source's changes. Stop the source's clients, and then type \
+`finish` or send SIGUSR1. The command compares all keys, values, revisions, versions and leases, and opens \
+the keyspace only if they are equal. Until then, the keyspace refuses its clients. Each lease starts again \
+with its full TTL. The history from before the copy, and the source's users, are not copied.
+
+The source is only read. An interrupted copy can be run again. A keyspace that has data is never overwritten.
+
+Examples:
+  # Bring in a running etcd.
+  flotilla etcd copy https://10.0.0.7:2379 prod --from-ca-cert ca.crt --from-cert etcd.crt --from-key etcd.key
+
+  # Move a tenant from another cluster, after its clients have stopped.
+  flotilla etcd copy old-1:2379,old-2:2379 shop --from-keyspace shop --yes
+
+  # Return a tenant to the state that a restored cluster has, while its clients run.
+  flotilla etcd delete shop
+  flotilla etcd copy restored-1:2379 shop --from-keyspace shop --raise-revision --yes";
+
+/// The least time for which each side is retried, so that an election or a restart does not end a long copy.
+const RETRY_TIME_MIN: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a copy starts, if the source compacts changes before its watch has delivered them.
+const STARTS_MAX: u32 = 3;
+/// The quota that a keyspace gets if none is named.
+const QUOTA_BYTES_DEFAULT: u64 = 8 << 30;
+
+/// Arguments of `flotilla etcd copy`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = AFTER_HELP)]
+pub struct CopyArgs {
+    #[command(flatten)]
+    source: SourceArgs,
+    /// The keyspace to fill. If it exists, it must never have been written
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// The keyspace's quota [default: its present one, the source's or 8GiB, but at least twice the source's
+    /// size]
+    #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
+    quota: Option<u64>,
+    /// Finish without asking, because the source's clients have already stopped
+    #[arg(long)]
+    yes: bool,
+    /// At the end, raise the revision above any that clients have seen, so that they list again. Use this if
+    /// the source is an older state, such as a restored backup
+    #[arg(long)]
+    raise_revision: bool,
+}
+
+/// A client has written to the source after the operator asked to finish.
+#[derive(Debug, thiserror::Error)]
+#[error("the source is still being written: key '{key}' has changed at revision {revision}")]
+struct StillWritten {
+    key: String,
+    revision: i64,
+}
+
+/// The operator's requests to finish, or `None` with `--yes`.
+type Requests = Option<mpsc::Receiver<()>>;
+
+struct Copy {
+    source: Source,
+    watch: Watch,
+    target: Target,
+    /// The first write that the watch has brought, other than the deletion of a key with a lease.
+    first_write: Option<StillWritten>,
+}
+
+/// Runs `flotilla etcd copy`.
+pub async fn run(global: &GlobalArgs, args: &CopyArgs) -> Result<()> {
+    let name = &args.name;
+    let started = Instant::now();
+    let connector = Connector::new(&args.source, global.timeout)?;
+    let mut requests = if args.yes { None } else { Some(listen_for_requests()?) };
+    let client = connect::for_admin_operations(global).await?;
+    let existing = Keyspaces::of(&client).describe(name).await?;
+    let retry_time = global.timeout.max(RETRY_TIME_MIN);
+    let keyspaces = Keyspaces::of(&client).with_timeout(retry_time);
+    let mut source = Source::connect(connector, retry_time).await?;
+    if existing.as_ref().is_some_and(|keyspace| keyspace.id == source.cluster_id) {
+        return Err(exit::usage_error(format!(
+            "the source is keyspace {name} itself; check FROM, --from-keyspace and --endpoints"
+        )));
+    }
+    let status = source.status().await?;
+    let quotas = [existing.map_or(0, |it| it.quota_bytes), status.db_size_quota.max(0).unsigned_abs()];
+    let quota = quotas.into_iter().find(|quota| *quota > 0).unwrap_or(QUOTA_BYTES_DEFAULT);
+    let quota = args.quota.unwrap_or(quota.max(status.db_size_in_use.max(0).unsigned_abs() * 2));
+
+    let mut starts = 0;
+    let (copy, revision) = loop {
+        starts += 1;
+        let (revision, keys) = source.count().await?;
+        let target = Target::create(&keyspaces, name, quota, revision).await?;
+        let watch = Watch::new(&source, revision, false);
+        let mut copy = Copy { source: source.clone(), watch, target, first_write: None };
+        match Box::pin(copy.run(keys, &mut requests, args.raise_revision)).await {
+            Ok(revision) => break (copy, revision),
+            Err(error) if error.is::<Compacted>() && starts < STARTS_MAX => {
+                output::stderr_line(format_args!("{error}; starting again"));
+            }
+            Err(error) => {
+                let note = format!(
+                    "The copy is unfinished, and keyspace {name} refuses clients while `flotilla etcd list` \
+                     shows it as copying. Run the copy again, or `flotilla etcd delete {name}`."
+                );
+                return Err(exit::with_note(&error, &note));
+            }
+        }
+    };
+
+    let keyspace = &copy.target.state;
+    if global.json {
+        return output::json(&json!({
+            "keyspace": to_json(keyspace, &client.config()),
+            "source_revision": revision,
+            "seconds": started.elapsed().as_secs_f64(),
+        }));
+    }
+    output::line(format_args!(
+        "compared {} keys and {} leases at revision {revision}: both sides are equal\n\
+         keyspace {name} is open at revision {}, and uses {} of its quota of {}. Point the clients at it, \
+         because later writes to the source are not copied",
+        keyspace.keys,
+        keyspace.leases,
+        keyspace.revision,
+        format::bytes(keyspace.bytes),
+        format::bytes(keyspace.quota_bytes),
+    ))
+}
+
+/// Returns a channel that gets a message for each SIGUSR1, and for each line `finish` on stdin.
+fn listen_for_requests() -> Result<mpsc::Receiver<()>> {
+    let (sender, receiver) = mpsc::channel(1);
+    let mut signals = signal(SignalKind::user_defined1()).context("cannot listen for signals")?;
+    let signalled = sender.clone();
+    tokio::spawn(async move { while signals.recv().await.is_some() && signalled.send(()).await.is_ok() {} });
+    tokio::spawn(async move {
+        let mut lines = BufReader::new(tokio::io::stdin()).lines();
+        while let Ok(Some(line)) = lines.next_line().await {
+            match line.trim() {
+                "finish" => drop(sender.try_send(())),
+                _ => output::stderr_line("type `finish` once the source's clients have stopped"),
+            }
+        }
+    });
+    Ok(receiver)
+}
+
+impl Copy {
+    /// Copies about `keys` keys and opens the keyspace. Returns the revision at which both sides are equal.
+    async fn run(&mut self, keys: u64, requests: &mut Requests, raises_revision: bool) -> Result<i64> {
+        self.for_each_page("copying", keys, Self::import).await?;
+        let revision = loop {
+            if let Some(requests) = requests {
+                self.follow(requests).await?;
+            }
+            match Box::pin(self.compare()).await {
+                Err(error) if error.is::<StillWritten>() && requests.is_some() => output::stderr_line(error),
+                Err(error) if error.is::<StillWritten>() => {
+                    return Err(exit::failure(format!("{error}; stop its clients first, or omit --yes")));
+                }
+                result => break result?,
+            }
+        };
+        self.target.open(revision, raises_revision).await?;
+        Ok(revision)
+    }
+
+    /// Passes each page of the source to `visit`, when the keyspace has reached the page's revision.
+    async fn for_each_page(
+        &mut self,
+        activity: &str,
+        keys: u64,
+        visit: impl AsyncFn(&mut Self, Page) -> Result<()>,
+    ) -> Result<()> {
+        let progress = Progress::count(Some(keys));
+        progress.set_status(format!("{activity} {keys} keys"));
+        let mut pages = self.source.pages();
+        let mut next = pages.next().await?;
+        while let Some(page) = next {
+            progress.advance(page.kvs.len() as u64);
+            let visited = async {
+                self.catch_up(page.revision).await?;
+                visit(self, page).await
+            };
+            (next, ()) = tokio::try_join!(Box::pin(pages.next()), Box::pin(visited))?;
+        }
+        Ok(())
+    }
+
+    async fn import(&mut self, page: Page) -> Result<()> {
+        for kv in page.kvs {
+            self.target.batch_for(&kv).await?.kvs.push(kv);
+        }
+        self.target.flush().await
+    }
+
+    /// Imports the source's changes up to exactly `revision`.
+    async fn catch_up(&mut self, revision: i64) -> Result<()> {
+        if revision < self.watch.revision() {
+            return Err(exit::failure(format!(
+                "the source has gone back from revision {} to {revision}, as it does when it is restored",
+                self.watch.revision()
+            )));
+        }
+        while let Some((sub, event)) = Box::pin(self.watch.next(revision)).await? {
+            if self.first_write.is_none() && !may_be_expiry(&event) {
+                let kv = event.kv.clone().unwrap_or_default();
+                self.first_write =
+                    Some(StillWritten { key: output::abbreviate(&kv.key), revision: kv.mod_revision });
+            }
+            let event = Event { prev_kv: None, ..event };
+            let batch = self.target.batch_for(&event).await?;
+            if batch.events.is_empty() {
+                batch.first_sub = sub;
+            }
+            batch.events.push(event);
+        }
+        self.target.flush().await
+    }
+
+    /// Imports the source's changes until the operator asks to finish.
+    async fn follow(&mut self, requests: &mut mpsc::Receiver<()>) -> Result<()> {
+        let or_type = if std::io::stdin().is_terminal() { "type `finish`, or " } else { "" };
+        output::stderr_line(format_args!(
+            "following the source's changes. Stop its clients, and then {or_type}run: kill -USR1 {}",
+            std::process::id()
+        ));
+        let progress = Progress::count(None);
+        loop {
+            let (before, revision) = (self.watch.revision(), self.source.revision().await?);
+            self.catch_up(revision).await?;
+            progress.set_label(format!("revisions copied; now at {revision}"));
+            progress.advance(revision.abs_diff(before));
+            if tokio::time::timeout(POLL_INTERVAL, requests.recv()).await.is_ok() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Catches up, copies the leases and compares both sides. Returns the revision at which they are equal.
+    ///
+    /// # Errors
+    /// Fails with [`StillWritten`] if the source changes other than by the expiry of leases.
+    async fn compare(&mut self) -> Result<i64> {
+        let (revision, keys) = self.source.count().await?;
+        self.catch_up(revision).await?;
+        self.watch = Watch::new(&self.source, revision, true);
+        self.first_write = None;
+        let compare = async |copy: &mut Self, page| {
+            copy.require_no_write()?;
+            copy.target.compare(&page).await
+        };
+        self.for_each_page("comparing", keys, compare).await?;
+        // Each further round is due to a lease that has ended, so there is a last one.
+        let mut leases = BTreeMap::new();
+        loop {
+            let (revision, keys) = self.source.count().await?;
+            let is_complete = self.copy_leases(&mut leases).await?;
+            let is_consistent = is_complete && self.source.revision().await? == revision;
+            self.catch_up(revision).await?;
+            self.require_no_write()?;
+            if is_consistent {
+                for id in self.target.leases().await?.into_keys().filter(|id| !leases.contains_key(id)) {
+                    self.target.revoke(id).await?;
+                }
+                self.target.compare_totals(revision, keys, &leases).await?;
+                if self.source.revision().await? == revision {
+                    return Ok(revision);
+                }
+            }
+        }
+    }
+
+    /// Makes `leases` the granted TTLs of the source's leases by id, and imports the new ones. Returns
+    /// `false` if one has ended meanwhile.
+    async fn copy_leases(&mut self, leases: &mut BTreeMap<i64, i64>) -> Result<bool> {
+        let ids = self.source.lease_ids().await?;
+        leases.retain(|id, _| ids.contains(id));
+        let new: Vec<i64> = ids.iter().copied().filter(|id| !leases.contains_key(id)).collect();
+        for lease in self.source.leases(&new).await? {
+            leases.extend([ttl_by_id(&lease)]);
+            self.target.batch_for(&lease).await?.leases.push(lease);
+        }
+        self.target.flush().await?;
+        Ok(leases.len() == ids.len())
+    }
+
+    fn require_no_write(&mut self) -> Result<()> {
+        self.first_write.take().map_or(Ok(()), |write| Err(write.into()))
+    }
+}
+
+/// Returns whether `event` deletes a key that had a lease, or whose previous state has been compacted.
+fn may_be_expiry(event: &Event) -> bool {
+    event.r#type() == EventType::Delete && event.prev_kv.as_ref().is_none_or(|kv| kv.lease != 0)
+}
