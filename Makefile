@@ -43,7 +43,7 @@ endif
 
 .PHONY: help up down build lab dist test-dist release image test-docker test-kubernetes test-crates \
 	test test-full test-interop test-root test-all test-long test-large \
-	test-endurance test-steady test-operations test-upgrade record-release \
+	test-endurance test-steady test-operations test-upgrade test-etcd record-release \
 	deps check fmt-check clippy docs deny workflows lint audit fuzz sim mutants soak chaos bench clean bootstrap dist-tools
 
 help: ## list the targets
@@ -132,6 +132,9 @@ test-operations: lab ## load 10 GB or FLAGS=MEGABYTES, change nodes, back up and
 
 test-upgrade: lab ## build the previous release, and upgrade from it under load and faults, as root (long)
 	@scripts/test-upgrade.sh $(TARGET) $(FLAGS)
+
+test-etcd: build ## run Kubernetes and Patroni on the etcd API through a copy, faults and a cutover (long)
+	@$$(scripts/tool.sh python) scripts/test-etcd.py $(FLOTILLA)
 
 # The recordings are named after the tests' threads, so there must be more than one.
 record-release: bootstrap ## record the files in tests/compat that later releases must accept; run it before the tag

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Provides the third-party programs of the make targets check, test-interop, test-root, dist and bench.
+# Provides the third-party programs of the make targets check, test-interop, test-root, test-etcd, dist and bench.
 #
 #   scripts/tool.sh NAME   prints the path of a program in the table below. On first use it installs the program
 #                          into ${FLOTILLA_CACHE:-~/.cache/flotilla}/tools, which needs no root.
@@ -25,7 +25,8 @@ readonly PYTHON_PACKAGES="django==5.2.20 grpcio==1.86.1 limits==5.8.0 playwright
     vine==5.1.0 wcwidth==0.9.7 ast-serialize==0.13.1 librt==0.17.0 mypy-extensions==1.2.0 pathspec==1.1.1
     pluggy==1.7.0 tomlkit==0.15.3 trove-classifiers==2026.9.21.13"
 
-# The command that installs each program into $DIR/bin. redis-cli and redis-benchmark come with redis-server.
+# The command that installs each program into $DIR/bin. redis-cli and redis-benchmark come with redis-server,
+# and kube-controller-manager with kube-apiserver.
 declare -rA RECIPES=(
     [actionlint]="from_conda_forge actionlint==1.7.12"
     [azurite]="install_azurite nodejs==22.22.3 azurite@3.37.0"
@@ -37,9 +38,12 @@ declare -rA RECIPES=(
     [grpcurl]="from_conda_forge grpcurl==1.9.3"
     [haproxy]="install_haproxy liblua5.3-0 libopentracing-c-wrapper0 libopentracing1"
     [helm]="from_conda_forge kubernetes-helm==4.2.0"
+    [kube-apiserver]="from_conda_forge kubernetes-server==1.34.3"
     # This must be the version of LLVM that `rustc -vV` prints.
     [llvm-profdata]="from_conda_forge llvm-tools==22.1.2"
     [node]="install_node nodejs==22.22.3 bullmq@6.9.0 ioredis@6.2.0"
+    [patroni]="from_pypi --no-binary python-etcd,ydiff patroni==4.1.5 python-etcd==0.4.5 psycopg2-binary==2.9.13"
+    [postgres]="link_postgresql"
     [prometheus]="from_debian prometheus"
     [promtool]="install_promtool"
     [pwsh]="from_conda_forge powershell==7.6.6"
@@ -111,6 +115,14 @@ install_haproxy() {
         chmod +x "$DIR/bin/haproxy" && "$DIR/bin/haproxy" -v
 }
 
+# PostgreSQL needs too many libraries to be unpacked, so this takes the newest one that the host has.
+link_postgresql() {
+    local programs
+    programs=$(compgen -G '/usr/lib/postgresql/*/bin/postgres' | sort -V | tail -n 1) ||
+        fail "PostgreSQL is missing; as root, run: apt-get install postgresql"
+    mkdir -p "$DIR" && ln -s "${programs%/*}" "$DIR/bin"
+}
+
 # install_node RUNTIME LIBRARY...: Node.js looks for libraries in lib/node under its own prefix.
 install_node() {
     from_conda_forge "$1" &&
@@ -174,8 +186,10 @@ install_debian_packages() {
 case "${1-}" in
     --all)
         install_debian_packages
-        # No test uses these programs.
-        for name in "${!RECIPES[@]}"; do [[ $name =~ ^(etcd|etcdctl|llvm-profdata)$ ]] || provide "$name"; done
+        # `make test-all` does not use these programs.
+        for name in "${!RECIPES[@]}"; do
+            [[ $name =~ ^(kube-apiserver|llvm-profdata|patroni|postgres)$ ]] || provide "$name"
+        done
         ;;
     "" | -*) fail "usage: $0 NAME | --all" ;;
     *) provide "$1" ;;
