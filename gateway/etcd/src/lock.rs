@@ -2,7 +2,7 @@
 //!
 //! The queue `name` has the key `name/LEASE` for each lease that waits or holds, with the lease's id in hex.
 //! The key with the lowest create revision holds, and each other waits for the deletion of the one before
-//! it. Go's `concurrency` package does the same, so its clients and those of these services exclude each other.
+//! it. Go's `concurrency` package does the same, so its clients and these services exclude each other.
 
 use bytes::Bytes;
 use flotilla_etcd_messages::lock::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
@@ -46,7 +46,7 @@ pub(crate) struct Front {
 }
 
 impl Place {
-    /// Returns a transaction that runs `success` if the key has this create revision, which is 0 if it is absent.
+    /// Returns a transaction that runs `success` if the key has this create revision (0 if it is absent).
     pub fn if_held(&self, success: impl IntoIterator<Item = Op>) -> TxnRequest {
         let compare = Compare {
             key: self.key.clone(),

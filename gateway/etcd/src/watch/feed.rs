@@ -28,7 +28,7 @@ const POLL_WAIT: Duration = Duration::from_secs(5);
 const POLL_TIMEOUT: Duration = Duration::from_secs(6);
 /// The pause after a poll or a read has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The pause after a read of several revisions. More are likely to come, and a read costs far more than an event.
+/// The pause after a read of several revisions. More are likely to come, and can share the next read.
 const BUSY_PAUSE: Duration = Duration::from_millis(1);
 /// The largest revision that the feed reads. The sessions read a larger one, each within its own quota.
 const REVISION_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -169,8 +169,8 @@ impl Feed {
         }
     }
 
-    /// Reads and publishes one batch, and returns the number of its revisions. Without watchers, it reads only
-    /// the state of the keyspace, and only if it `has_waiters`.
+    /// Reads and publishes one batch, and returns the number of its revisions. Without watchers, it reads
+    /// only the state of the keyspace, and only if it `has_waiters`.
     async fn read(&self, reader: &mut Reader, has_waiters: bool) -> Result<i64, End> {
         let (from, scope) = {
             let table = self.table.lock();

@@ -34,8 +34,8 @@ const FUTURE_REVISIONS_MAX: i64 = 100;
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
-const TOO_MANY: &str = "this connection has reached its limit of about 30,000 watchers: watch a common prefix \
-                        instead of many keys, or use another connection";
+const TOO_MANY: &str = "this connection has reached its limit of about 30,000 watchers: watch a common \
+                        prefix instead of many keys, or use another connection";
 const REPLACED: &str = "the keyspace has been deleted or replaced: read the keys again";
 const TOO_LARGE: &str = "the events of one revision exceed the limit of 64 MiB: read the keys again";
 

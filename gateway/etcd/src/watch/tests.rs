@@ -348,8 +348,9 @@ proptest! {
         for (step, choice) in steps {
             let revisions = [1, 2, ALL][choice % 3];
             let kind = [EventType::Put, EventType::Delete][choice % 2];
+            let keys = ["a", "b", "c", "ab", "cba"][choice % 5];
             match step {
-                0..=2 => world.write(["a", "b", "c", "ab", "cba"][choice % 5], kind, [1, 1, 400_000][choice % 3]),
+                0..=2 => world.write(keys, kind, [1, 1, 400_000][choice % 3]),
                 3 => {
                     let (key, end) = [("a", ""), ("b", ""), ("a", "c"), ("b", "\0")][choice % 4];
                     let request = WatchCreateRequest {
@@ -361,7 +362,10 @@ proptest! {
                     world.create(stream, &request);
                     requests.push(request);
                 }
-                4 => world.finish_feed(std::mem::replace(&mut feed_scope, world.table.scope.clone()), revisions),
+                4 => {
+                    world.finish_feed(feed_scope.take(), revisions);
+                    feed_scope = world.table.scope.clone();
+                }
                 5 => world.feed(revisions),
                 6 => world.catch_up(stream, revisions),
                 7 => world.table.notify_progress(stream),

@@ -23,6 +23,7 @@ use flotilla_shardkv::api::{LockMode, Query, QueryResult};
 use flotilla_types::keys::is_keyspace;
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{GroupId, ShardId, shard_of_key};
+use futures::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -105,7 +106,7 @@ impl Trigger {
                 biased;
                 () = row.written() => true,
                 changed = role.changed() => changed.is_ok(),
-                changed = async { sleep(SERVING_CHECK_PAUSE).await; actions.changed().await } => changed.is_ok(),
+                changed = sleep(SERVING_CHECK_PAUSE).then(|()| actions.changed()) => changed.is_ok(),
             },
         }
     }
