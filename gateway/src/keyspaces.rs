@@ -17,34 +17,32 @@ use crate::operations::Memory;
 /// The most headers in one page.
 const HEADERS_MAX: usize = 1000;
 
-/// How to run a [`KeyspaceOp`] that only reads.
-#[derive(Clone, Copy)]
-pub struct KeyspaceRead {
-    /// Whether any replica may serve it.
-    pub consistency: Consistency,
-    /// The expected size of its response. A wrong guess costs a second attempt.
-    pub size: Size,
-}
-
 impl Gateway {
-    /// Runs `op`, and returns the encoded response, which counts against the connection's memory.
+    /// Runs `op`, and returns the encoded response, which counts against the connection's memory. `size` is
+    /// what the caller expects of that response. Only a read has a `consistency`.
     ///
     /// # Errors
     /// Fails before cluster version 3, and otherwise like [`Self::execute`].
-    pub async fn keyspace(&self, call: &Call, op: KeyspaceOp, read: KeyspaceRead) -> Result<Bytes, Error> {
+    pub async fn keyspace(
+        &self,
+        call: &Call,
+        op: KeyspaceOp,
+        size: Size,
+        consistency: Consistency,
+    ) -> Result<Bytes, Error> {
         if self.cluster_version() < THIRD {
             Box::pin(self.check_keyspaces_allowed(call)).await?;
         }
         let reply = if op.effect() == Effect::Reads {
             let op = &op;
-            let send =
-                |client: Client| async move { client.read_keyspace(op.clone(), read.consistency).await };
-            let size = if op.request.len() > SMALL_BYTES_MAX { Size::Large } else { read.size };
+            let send = |client: Client| async move { client.read_keyspace(op.clone(), consistency).await };
+            let size = if op.request.len() > SMALL_BYTES_MAX { Size::Large } else { size };
             let value: fn(&Reply) -> Option<&Bytes> = |reply| reply.value.as_ref();
             self.read(call, &op.request, size, Memory::Preferred, send, value).await?
         } else {
             let op = Op { kind: Some(Kind::Keyspace(op)) };
-            let reply = self.send(call, op, String::new(), Memory::Preferred).await?;
+            let size = if call.quota.reads_large_values() { Size::Large } else { size };
+            let reply = self.send(call, op, String::new(), size, Memory::Preferred).await?;
             call.quota.record_read(reply.value.as_ref().map_or(0, Bytes::len), ReadPath::Queued);
             reply
         };

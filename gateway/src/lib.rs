@@ -57,7 +57,6 @@ pub use error::{ERROR_DESCRIPTORS, Error, Reason};
 pub use gateway::{Gateway, GatewayMetrics, GatewayOptions, Size};
 pub use grpc::KvService;
 pub use key_sets::KeySetReader;
-pub use keyspaces::KeyspaceRead;
 pub use load::KeyReservation;
 pub use operations::Memory;
 pub use scan::Scan;

@@ -161,7 +161,7 @@ impl Gateway {
             return Err(Error::invalid(RESERVED_MESSAGE));
         }
         call.caller.check_op(&op)?;
-        self.send(call, op, idempotency_key, Memory::Required).await
+        self.send(call, op, idempotency_key, Size::Small, Memory::Required).await
     }
 
     /// Executes a write, or a transaction within [`Self::txn_limits`]. The caller must check the user's
@@ -179,7 +179,7 @@ impl Gateway {
         if let Some(Kind::Txn(txn)) = &mut op.kind {
             blocking_if(txn.op_count() > TxnLimits::PUBLIC.ops(), || self.mark_if_large(txn))?;
         }
-        self.send(call, op, idempotency_key, memory).await
+        self.send(call, op, idempotency_key, Size::Small, memory).await
     }
 
     /// Lets `txn` use this node's [limits](Self::txn_limits). [`Self::execute`] does that by itself, unless
@@ -212,12 +212,14 @@ impl Gateway {
         Ok(())
     }
 
-    /// Like [`Self::execute`], but leaves the limits of a transaction as they are.
+    /// Like [`Self::execute`], but leaves the limits of a transaction as they are. `expected` is the size of a
+    /// reply that `op` does not reveal.
     pub(crate) async fn send(
         &self,
         call: &Call,
         op: Op,
         idempotency_key: String,
+        expected: Size,
         memory: Memory,
     ) -> Result<Reply, Error> {
         let bytes = op.footprint();
@@ -227,9 +229,7 @@ impl Gateway {
         let _in_flight = self.begin_on_keys(deadline).await?;
         let is_get = |op: &Op| matches!(op.kind, Some(Kind::Get(_)));
         let reads = matches!(&op.kind, Some(Kind::Txn(txn)) if txn.ops().any(is_get));
-        // Only its reply shows whether a write to a keyspace returns large values.
-        let returns_much = matches!(op.kind, Some(Kind::Keyspace(_))) && call.quota.reads_large_values();
-        let (work, size) = if bytes > SMALL_BYTES_MAX || returns_much {
+        let (work, size) = if bytes > SMALL_BYTES_MAX || expected == Size::Large {
             (Work::GatewayLarge, Size::Large)
         } else if reads {
             // The reply may be large, and a leader cannot refuse it once the transaction is applied.
@@ -241,7 +241,7 @@ impl Gateway {
             (Work::GatewayWrite, Size::Small)
         };
         let _permit = call.permit(work, deadline).await?;
-        if reads {
+        if reads || expected == Size::Large {
             memory.wait(call, 0, deadline).await?;
         }
         let mut copy = match work {

@@ -85,7 +85,7 @@ impl Gateway {
             let keys: Vec<Bytes> = page.entries.into_iter().map(|entry| entry.key).collect();
             let _memory = call.quota.acquire_memory(keys.iter().map(|key| size_of::<Op>() + key.len()).sum());
             let config = self.topology().config;
-            let execute = |op| self.send(call, op, String::new(), Memory::Required);
+            let execute = |op| self.send(call, op, String::new(), Size::Small, Memory::Required);
             let is_too_large = |error: &Error| error.reason == Reason::TooLarge;
             let errors = deletion.delete(keys, &config, execute, is_too_large).await;
             if let Some(error) = errors.into_iter().max_by_key(Error::is_outcome_unknown) {

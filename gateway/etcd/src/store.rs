@@ -7,8 +7,8 @@ use flotilla_etcd_messages::keyspace::failure::Reason as Failed;
 use flotilla_etcd_messages::keyspace::{
     CreateRequest, Empty, Keyspace, Request, Response, request, response,
 };
-use flotilla_etcd_messages::rpc::ResponseHeader;
-use flotilla_gateway::{Error, KeyspaceRead, Reason, Size};
+use flotilla_etcd_messages::rpc::{RequestOp, ResponseHeader, TxnRequest, request_op};
+use flotilla_gateway::{Error, Reason, Size};
 use flotilla_keyspace::Effect;
 use flotilla_proto::kv_v1::Consistency;
 use flotilla_proto::kv_v1::op::{self, KeyspaceOp};
@@ -23,6 +23,37 @@ use crate::tenant::Tenant;
 /// The highest `bytes_max` of a page or of events that share a stream with gets and puts. A read with a
 /// higher one waits for its turn among the large requests of its connection.
 pub(crate) const SMALL_READ_BYTES_MAX: u32 = 96 * 1024;
+/// The most values that a write may return without being such a large request. A leader cannot refuse its
+/// reply, so a connection must not have hundreds of them in flight.
+const SMALL_WRITE_VALUES_MAX: u64 = 4;
+
+fn expected_size(request: &Request, effect: op::Effect) -> Size {
+    let is_large = match &request.kind {
+        Some(request::Kind::Page(page)) => page.bytes_max > SMALL_READ_BYTES_MAX,
+        Some(request::Kind::Events(events)) => events.bytes_max > SMALL_READ_BYTES_MAX,
+        Some(request::Kind::Txn(txn)) => {
+            effect != op::Effect::Reads && values_max(txn) > SMALL_WRITE_VALUES_MAX
+        }
+        _ => false,
+    };
+    if is_large { Size::Large } else { Size::Small }
+}
+
+/// Returns the most keys and values that the response to `txn` can have.
+fn values_max(txn: &TxnRequest) -> u64 {
+    let of_op = |op: &RequestOp| match &op.request {
+        Some(request_op::Request::RequestPut(put)) => u64::from(put.prev_kv),
+        Some(request_op::Request::RequestRange(range)) if range.count_only => 0,
+        Some(request_op::Request::RequestRange(range)) if range.range_end.is_empty() => 1,
+        Some(request_op::Request::RequestRange(range)) if range.limit > 0 => range.limit.unsigned_abs(),
+        Some(request_op::Request::RequestDeleteRange(deletion)) if !deletion.prev_kv => 0,
+        Some(request_op::Request::RequestDeleteRange(deletion)) if deletion.range_end.is_empty() => 1,
+        Some(request_op::Request::RequestTxn(nested)) => values_max(nested),
+        _ => u64::MAX,
+    };
+    let of_branch = |ops: &[RequestOp]| ops.iter().map(of_op).fold(0, u64::saturating_add);
+    of_branch(&txn.success).max(of_branch(&txn.failure))
+}
 
 /// Returns why a request has failed, if it has.
 pub(crate) fn failure(response: &Response) -> Option<Failed> {
@@ -128,15 +159,10 @@ impl EtcdServer {
             Effect::Removes => op::Effect::Removes,
             Effect::Adds => op::Effect::Adds,
         };
-        let bytes_max = match &request.kind {
-            Some(request::Kind::Page(page)) => page.bytes_max,
-            Some(request::Kind::Events(events)) => events.bytes_max,
-            _ => 0,
-        };
-        let size = if bytes_max > SMALL_READ_BYTES_MAX { Size::Large } else { Size::Small };
+        let size = expected_size(request, effect);
         let request = request.encode_to_vec().into();
         let op = KeyspaceOp { key: tenant.key.clone(), request, effect: effect.into() };
-        let encoded = self.gateway().keyspace(&tenant.call, op, KeyspaceRead { consistency, size }).await?;
+        let encoded = self.gateway().keyspace(&tenant.call, op, size, consistency).await?;
         Response::decode(encoded).map_err(|error| {
             Error::new(Reason::OutcomeUnknown, format!("the keyspace's response is malformed: {error}"))
         })
