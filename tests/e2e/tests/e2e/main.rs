@@ -16,6 +16,7 @@ mod controller;
 mod deploy;
 mod disk;
 mod documentation;
+mod etcd_requests;
 mod etcd_tenants;
 mod gateway;
 mod import;

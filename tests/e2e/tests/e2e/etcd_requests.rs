@@ -1,0 +1,160 @@
+//! The etcd API's large responses, limits, quota and leases, over gRPC.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_client::{Code as Refusal, ErrorKind, Op};
+use flotilla_e2e::cluster::{Cluster, eventually};
+use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_etcd_messages::rpc::*;
+use flotilla_proto::kv_v1::op::{KeyspaceOp, Kind};
+use flotilla_types::keys::keyspace_key;
+use futures::future::{join, join_all};
+use futures::{TryStreamExt, stream};
+use prost::Message;
+use tonic::client::Grpc;
+use tonic::{Code, Request, Status};
+use tonic_prost::ProstCodec;
+
+const WAIT: Duration = Duration::from_secs(60);
+const MIB: usize = 1024 * 1024;
+
+/// A client of one keyspace at one node.
+struct Etcd {
+    grpc: Grpc<GrpcService>,
+    keyspace: &'static str,
+}
+
+impl Etcd {
+    fn new(cluster: &Cluster, node: u64, keyspace: &'static str) -> Self {
+        let service = cluster.env().network.connect(&cluster.etcd_address(node), ConnectionClass::Client);
+        Self { grpc: Grpc::new(service.expect("an address")).max_decoding_message_size(usize::MAX), keyspace }
+    }
+
+    /// Sends `messages` to `method`, and returns all responses.
+    async fn stream<R: Message + Default + 'static>(
+        &self,
+        method: &str,
+        messages: Vec<impl Message + 'static>,
+    ) -> Result<Vec<R>, Status> {
+        let mut request = Request::new(stream::iter(messages));
+        request.metadata_mut().insert("flotilla-keyspace", self.keyspace.parse().expect("a name"));
+        let mut grpc = self.grpc.clone();
+        grpc.ready().await.expect("a connection");
+        let path = format!("/etcdserverpb.{method}").parse().expect("a path");
+        grpc.streaming(request, path, ProstCodec::default()).await?.into_inner().try_collect().await
+    }
+
+    async fn call<R: Message + Default + 'static>(
+        &self,
+        method: &str,
+        message: impl Message + 'static,
+    ) -> Result<R, Status> {
+        Ok(self.stream(method, vec![message]).await?.remove(0))
+    }
+
+    async fn put(&self, key: impl Into<Bytes>, value: Vec<u8>) -> Result<PutResponse, Status> {
+        self.call("KV/Put", PutRequest { key: key.into(), value: value.into(), ..Default::default() }).await
+    }
+
+    async fn range(&self, key: &'static str, range_end: &'static str) -> Result<RangeResponse, Status> {
+        let request = RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
+        self.call("KV/Range", request).await
+    }
+
+    async fn alarms(&self) -> Vec<AlarmType> {
+        let response: AlarmResponse =
+            self.call("Maintenance/Alarm", AlarmRequest::default()).await.expect("the alarms");
+        response.alarms.iter().map(AlarmMember::alarm).collect()
+    }
+}
+
+fn code_and_text<T>(result: Result<T, Status>) -> (Code, String) {
+    let status = result.err().expect("an error");
+    (status.code(), status.message().to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn responses_beyond_the_message_limit_cross_nodes_at_one_revision() {
+    // A list may take a sixteenth of the memory, and node 2 has no replica.
+    let builder = Cluster::builder().nodes(2).controllers(1).shards(4).etcd();
+    let (cluster, _) = builder.setting("memory_limit_bytes", 512 * MIB).start_with_groups(&[(1, &[1])]).await;
+    let etcd = Etcd::new(&cluster, 2, "default");
+    for number in 10..44 {
+        etcd.put(format!("k{number}"), vec![number; MIB]).await.unwrap();
+    }
+
+    // The first and the last key of the list always change together.
+    let change_both = async {
+        for round in 0..20 {
+            let put = |key: &'static str| {
+                let put = PutRequest { key: key.into(), value: vec![round].into(), ..Default::default() };
+                RequestOp { request: Some(request_op::Request::RequestPut(put)) }
+            };
+            let txn = TxnRequest { success: vec![put("k0"), put("k29x")], ..Default::default() };
+            etcd.call::<TxnResponse>("KV/Txn", txn).await.unwrap();
+        }
+    };
+    let list = join(etcd.range("k", "k3"), change_both).await.0.unwrap();
+    let (large, small): (Vec<_>, Vec<_>) = list.kvs.iter().partition(|kv| kv.value.len() == MIB);
+    assert!(large.iter().map(|kv| kv.value[MIB - 1]).eq(10..30));
+    let revision = list.header.unwrap().revision;
+    let expected = if revision == 35 { vec![] } else { vec![revision; 2] };
+    assert_eq!(small.iter().map(|kv| kv.mod_revision).collect::<Vec<_>>(), expected);
+    assert_eq!((list.count, list.more), (list.kvs.len() as i64, false));
+
+    let (code, text) = code_and_text(etcd.range("k", "l").await);
+    assert!(code == Code::InvalidArgument && text.contains("limit of 32 MiB"), "{code}: {text}");
+
+    // Small writes share a batch, whose replies then exceed one message.
+    let replace = (10..30).map(async |number: u8| {
+        let put = PutRequest { key: format!("k{number}").into(), prev_kv: true, ..Default::default() };
+        let previous = etcd.call::<PutResponse>("KV/Put", put).await.unwrap().prev_kv.unwrap();
+        assert!(previous.value == vec![number; MIB]);
+    });
+    join_all(replace).await;
+    assert_eq!(etcd.range("k0", "").await.unwrap().header.unwrap().revision, 1 + 34 + 20 + 20);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_quota_refuses_one_tenant_and_clears_by_itself() {
+    let (cluster, _) = Cluster::single_node().shards(1).etcd().start_with_groups(&[(1, &[1])]).await;
+    cluster.flotilla(&["etcd", "create", "small", "--quota", "1MiB"]).await.expect(0, &[]);
+    let [small, other] = ["small", "default"].map(|keyspace| Etcd::new(&cluster, 1, keyspace));
+    let overwrite = async || small.put("key", vec![1; MIB / 4]).await;
+    let mut result = overwrite().await;
+    for _ in 0..4 {
+        result = overwrite().await;
+    }
+    let no_space = (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded".to_owned());
+    assert_eq!(code_and_text(result), no_space);
+    assert_eq!((small.alarms().await, other.alarms().await), (vec![AlarmType::Nospace], vec![]));
+    other.put("key", vec![1; MIB / 4]).await.unwrap();
+    eventually("the history is dropped", WAIT, async || overwrite().await.map_err(|it| it.to_string())).await;
+    assert_eq!(small.range("key", "").await.unwrap().kvs[0].value.len(), MIB / 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_requests_change_nothing_and_one_stream_keeps_many_leases_alive() {
+    let (cluster, client) = Cluster::single_node().shards(4).etcd().start_with_groups(&[(1, &[1])]).await;
+    let etcd = Etcd::new(&cluster, 1, "default");
+    let too_large = (Code::InvalidArgument, "etcdserver: request is too large".to_owned());
+    assert_eq!(code_and_text(etcd.put("key", vec![0; 3 * MIB / 2 + 1]).await), too_large);
+    let (code, text) = code_and_text(etcd.put(vec![b'k'; 4001], vec![]).await);
+    assert!(code == Code::InvalidArgument && text.contains("4000"), "{code}: {text}");
+    let (code, text) = code_and_text(Etcd::new(&cluster, 1, "missing").put("key", vec![]).await);
+    assert!(code == Code::FailedPrecondition && text.contains("flotilla etcd create missing"), "{text}");
+    let native = KeyspaceOp { key: keyspace_key(b"default"), ..KeyspaceOp::default() };
+    let error = client.execute(Op { kind: Some(Kind::Keyspace(native)) }).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Refused(Refusal::Invalid) && error.to_string().contains("reserved"));
+    assert_eq!(etcd.range("key", "").await.unwrap().header.unwrap().revision, 1);
+
+    // Only the even ids are granted.
+    let ttl = |id: i64| if id % 2 == 0 { 600 + id } else { 0 };
+    let grant =
+        |id| etcd.call::<LeaseGrantResponse>("Lease/LeaseGrant", LeaseGrantRequest { id, ttl: ttl(id) });
+    assert!(join_all((2..=300).step_by(2).map(grant)).await.iter().all(Result::is_ok));
+    let requests = (1..=300).map(|id| LeaseKeepAliveRequest { id }).collect();
+    let renewed: Vec<LeaseKeepAliveResponse> = etcd.stream("Lease/LeaseKeepAlive", requests).await.unwrap();
+    assert!(renewed.iter().map(|it| (it.id, it.ttl)).eq((1..=300).map(|id| (id, ttl(id)))), "{renewed:?}");
+}
