@@ -29,7 +29,7 @@ const SMALL_WRITE_VALUES_MAX: u64 = 4;
 
 fn expected_size(request: &Request, effect: op::Effect) -> Size {
     let is_large = match &request.kind {
-        Some(request::Kind::Page(page)) => page.bytes_max > SMALL_READ_BYTES_MAX,
+        Some(request::Kind::Page(page)) => page.keys_max > 0 && page.bytes_max > SMALL_READ_BYTES_MAX,
         Some(request::Kind::Events(events)) => events.bytes_max > SMALL_READ_BYTES_MAX,
         Some(request::Kind::Txn(txn)) => {
             effect != op::Effect::Reads && values_max(txn) > SMALL_WRITE_VALUES_MAX
