@@ -76,7 +76,8 @@ enum EtcdCommand {
     Copy(Box<copy::CopyArgs>),
 }
 
-fn parse_name(text: &str) -> Result<String, String> {
+/// Parses the name of a keyspace.
+pub fn parse_name(text: &str) -> Result<String, String> {
     check_keyspace_name(text).map(|()| text.to_owned())
 }
 
