@@ -106,7 +106,7 @@ impl Subscription {
     pub fn poll_take(&self, cx: &Context<'_>) -> Poll<Responses> {
         let mut table = self.feed.table.lock();
         let Some(stream) = table.streams.get_mut(&self.id) else { return Poll::Pending };
-        if stream.outbox.is_full() {
+        if stream.outbox.is_full() || stream.is_behind() && !stream.outbox.is_empty() {
             self.wake.notify_one();
         }
         stream.outbox.poll_take(cx)

@@ -162,8 +162,18 @@ impl Outbox {
         Self { quota, queued: Responses::default(), bytes: 0, uncharged_bytes: 0, waker: None }
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.queued.items.is_empty()
+    }
+
     pub fn is_full(&self) -> bool {
         self.bytes >= OUTBOX_BYTES_MAX
+    }
+
+    /// Returns whether the session may read another batch. A client that has taken everything always gets
+    /// one, so that other streams of its connection cannot stop it.
+    pub fn has_room_for_read(&self) -> bool {
+        self.is_empty() || !self.is_full() && self.quota.has_memory(0)
     }
 
     /// Returns whether the feed may queue a part of `batch`.
@@ -204,7 +214,7 @@ impl Outbox {
 
     /// Takes all that is queued, once there is anything.
     pub fn poll_take(&mut self, cx: &Context<'_>) -> Poll<Responses> {
-        if self.queued.items.is_empty() {
+        if self.is_empty() {
             self.waker = Some(cx.waker().clone());
             return Poll::Pending;
         }

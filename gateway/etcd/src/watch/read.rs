@@ -135,11 +135,12 @@ impl Reader {
                 Ok(response) => return Ok(response),
                 Err(status) => status,
             };
-            if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted)
-            {
-                return Err(End::Failed(status));
+            match status.code() {
+                // The connection's own quota may be the cause, and that must only slow its watchers down.
+                Code::ResourceExhausted => {}
+                Code::Unavailable | Code::DeadlineExceeded => attempts += 1,
+                _ => return Err(End::Failed(status)),
             }
-            attempts += 1;
             if attempts == ATTEMPTS_MAX {
                 return Err(End::Unreachable(status.message().to_owned()));
             }

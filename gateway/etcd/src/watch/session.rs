@@ -76,15 +76,18 @@ impl Session {
         let mut ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let (has_room, is_behind) = match self.feed.table.lock().streams.get_mut(&self.id) {
-                Some(stream) => match stream.end.take() {
-                    Some(end) => return Err(end),
-                    None => (!stream.outbox.is_full(), stream.is_behind()),
-                },
-                None => return Err(End::Failed(Status::cancelled("etcdserver: watch canceled"))),
-            };
+            let (has_room, has_room_for_read, is_behind) =
+                match self.feed.table.lock().streams.get_mut(&self.id) {
+                    Some(stream) => match stream.end.take() {
+                        Some(end) => return Err(end),
+                        None => {
+                            (!stream.outbox.is_full(), stream.outbox.has_room_for_read(), stream.is_behind())
+                        }
+                    },
+                    None => return Err(End::Failed(Status::cancelled("etcdserver: watch canceled"))),
+                };
             self.reads_singly &= is_behind;
-            let may_catch_up = has_room && is_behind;
+            let may_catch_up = has_room_for_read && is_behind;
             tokio::select! {
                 biased;
                 _ = ticks.tick() => self.feed.table.lock().notify_progress(self.id),
