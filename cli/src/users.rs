@@ -14,9 +14,9 @@ use flotilla_client::access::{
     UserToken, check_user_name, hash_token, token_id,
 };
 use flotilla_proto::duration::format_time;
-use flotilla_types::keys::check_keyspace_name;
 use serde_json::{Map, Value, json};
 
+use crate::etcd::parse_name;
 use crate::table::{self, table};
 use crate::{GlobalArgs, cert, connect, exit, output};
 
@@ -43,7 +43,7 @@ enum UserCommand {
         #[arg(long = "role", value_name = "ROLE")]
         roles: Vec<String>,
         /// Let the user read and write this etcd keyspace, through the role keyspace.NAME [default: none]
-        #[arg(long, value_name = "NAME", value_parser = parse_keyspace)]
+        #[arg(long, value_name = "NAME", value_parser = parse_name)]
         keyspace: Option<String>,
         /// Create no token, for a user that has a client certificate
         #[arg(long)]
@@ -150,10 +150,10 @@ struct RoleGrants {
     #[arg(long, value_name = "N", default_value_t = 0)]
     database: u32,
     /// Reading and writing this etcd keyspace. A user can have only one [default: none]
-    #[arg(long, value_name = "NAME", value_parser = parse_keyspace)]
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
     keyspace: Option<String>,
     /// Only reading and watching this etcd keyspace [default: none]
-    #[arg(long, value_name = "NAME", value_parser = parse_keyspace, conflicts_with = "keyspace")]
+    #[arg(long, value_name = "NAME", value_parser = parse_name, conflicts_with = "keyspace")]
     read_keyspace: Option<String>,
     /// Running Lua scripts through the Redis protocol, on the keys that the user may use anyway
     #[arg(long)]
@@ -161,10 +161,6 @@ struct RoleGrants {
     /// Everything: all keys, cluster administration, backups and users
     #[arg(long)]
     admin: bool,
-}
-
-fn parse_keyspace(name: &str) -> Result<String, String> {
-    check_keyspace_name(name).map(|()| name.to_owned())
 }
 
 impl RoleGrants {
