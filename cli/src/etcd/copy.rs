@@ -44,11 +44,11 @@ Examples:
   flotilla etcd copy https://10.0.0.7:2379 prod --from-ca-cert ca.crt --from-cert etcd.crt --from-key etcd.key
 
   # Move a tenant from another cluster, after its clients have stopped.
-  flotilla etcd copy old-1:2379,old-2:2379 shop --from-keyspace shop --yes
+  flotilla etcd copy old-1:7501,old-2:7501 shop --from-keyspace shop --yes
 
   # Return a tenant to the state that a restored cluster has, while its clients run.
   flotilla etcd delete shop
-  flotilla etcd copy restored-1:2379 shop --from-keyspace shop --raise-revision --yes";
+  flotilla etcd copy restored-1:7501 shop --from-keyspace shop --raise-revision --yes";
 
 /// The least time for which each side is retried, so that an election or a restart does not end a long copy.
 const RETRY_TIME_MIN: Duration = Duration::from_secs(60);
