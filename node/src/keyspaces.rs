@@ -124,7 +124,7 @@ fn headers(group: &Group<ShardKv>) -> Vec<ScanRow> {
                 shards.retain(|shard| page.next_shard.is_some_and(|next| *shard >= next));
                 from = page.next;
             }
-            // The shard is on its way from or to another group.
+            // The group does not serve the shard during this step of a move.
             _ => shards.retain(|shard| *shard != first),
         }
     }

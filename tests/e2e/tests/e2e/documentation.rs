@@ -6,7 +6,7 @@
 //!
 //! All commands of a page run in one shell, in an empty directory. That is also the home directory. `make`
 //! runs the real Makefile, but with the binary under test. Clusters get free ports, to which `curl` and
-//! `redis-cli` are redirected.
+//! `redis-cli` are redirected, and which replace the etcd ports in the commands.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,8 @@ const WILDCARD: &str = "...";
 const SEPARATOR: &str = "@@exit ";
 
 /// The directories in which the pages start clusters.
-const CLUSTER_DIRS: [&str; 3] = [".flotilla", "flotilla-tutorial/.flotilla", "flotilla-tutorial/secure"];
+const CLUSTER_DIRS: [&str; 4] =
+    [".flotilla", "secure", "flotilla-tutorial/.flotilla", "flotilla-tutorial/secure"];
 
 const PRELUDE: &str = r#"
 exec 2>&1
@@ -39,6 +40,7 @@ curl() {
     for node in 1 2 3; do options+=(--connect-to ":720$node:127.0.0.1:$((BASE_PORT + 100 + node))"); done
     "$CURL" "${options[@]}" "$@"
 }
+etcdctl() { "$ETCDCTL" "$@"; }
 redis-cli() { "$REDIS_CLI" --no-raw -p $(($2 - 7100 + BASE_PORT)) "${@:3}"; }
 "#;
 
@@ -101,12 +103,18 @@ async fn run_pages(paths: &[&str]) {
         let redis_cli = tools::pinned("redis-cli");
         shell.env("REDIS_CLI", redis_cli);
     }
+    if steps.iter().any(|step| step.command.starts_with("etcdctl")) {
+        shell.env("ETCDCTL", tools::pinned("etcdctl"));
+    }
     if steps.iter().any(|step| step.command.contains("curl ")) {
         shell.env("CURL", tools::system("curl"));
     }
     let mut script = PRELUDE.to_owned();
     for step in &steps {
-        writeln!(script, "{}\necho \"{SEPARATOR}$?\"", step.command).expect("writing to a string succeeds");
+        let command = (1..=3).fold(step.command.to_owned(), |command, node| {
+            command.replace(&format!(":750{node}"), &format!(":$((BASE_PORT + 40{node}))"))
+        });
+        writeln!(script, "{command}\necho \"{SEPARATOR}$?\"").expect("writing to a string succeeds");
     }
 
     let _permit = limiter::acquire(Weight::Heavy).await;
@@ -170,6 +178,11 @@ mod interop {
     #[tokio::test]
     async fn http_api_transcript_runs_as_written() {
         run_page("wiki/HTTP-API.md").await;
+    }
+
+    #[tokio::test]
+    async fn etcd_transcript_runs_as_written() {
+        run_page("wiki/Etcd.md").await;
     }
 
     #[tokio::test]

@@ -339,8 +339,13 @@ mod interop {
     #[tokio::test(flavor = "multi_thread")]
     async fn page_passes_promtool_and_matches_the_documented_table() {
         let cluster =
-            Cluster::builder().nodes(2).controllers(1).shards(2).http().redis().secure().start().await;
+            Cluster::builder().nodes(2).controllers(1).shards(2).http().redis().etcd().secure().start().await;
         cluster.join(&cluster.client().await, &[(1, &[1, 2])]).await;
+        for node in [1, 2] {
+            let put = serde_json::json!({ "key": "YQ==" });
+            let tls = cluster.credentials().tls.as_ref();
+            assert_eq!(cluster.etcd_json(node, tls, None, "kv/put", &put).await.0, 200);
+        }
         let page = eventually("a leader reports its follower's lag", WAIT_TIMEOUT, async || {
             let page = Page::scrape(&cluster, cluster.wait_leader(1).await).await;
             if page.text.contains("flotilla_follower_lag_entries{") { Ok(page) } else { Err(page.text) }

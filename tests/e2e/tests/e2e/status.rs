@@ -5,10 +5,71 @@ use std::time::Duration;
 
 use flotilla_admin::Prober;
 use flotilla_admin::health::assess;
+use flotilla_client::access::{Grant, Permission};
+use flotilla_e2e::cluster::secure::add_user;
 use flotilla_e2e::cluster::wait::{WAIT_TIMEOUT, wait_for_problem, wait_until_healthy};
 use flotilla_e2e::cluster::{Cluster, eventually};
-use flotilla_types::GroupId;
+use flotilla_types::{GroupId, shard_of_key};
 use serde_json::json;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keyspaces_are_reported_once_and_only_to_monitors_also_while_a_group_is_down() {
+    let builder = Cluster::builder().shards(2).controllers(1).secure().http().etcd();
+    let (cluster, client) = builder.start_with_groups(&[(1, &[1, 2]), (2, &[3])]).await;
+    let tls = &cluster.anonymous_tls();
+    let config = cluster.config(&client).await;
+    let in_group = |gid| {
+        let mut names = (0..).map(|number| format!("secret{number}"));
+        names.find(|name| config.owner(shard_of_key(name.as_bytes(), 2)).get() == gid).unwrap()
+    };
+    let [full, other] = [1, 2].map(in_group);
+    cluster.flotilla(&["etcd", "create", &full, "--quota", "1MiB"]).await.expect(0, &[]);
+    cluster.flotilla(&["etcd", "create", &other]).await.expect(0, &[]);
+    let monitor = add_user(&client, "monitor", Vec::new()).await;
+    let tenant =
+        add_user(&client, "tenant", vec![Grant::on_keyspace(Permission::WriteKeyspace, &full)]).await;
+    let put = json!({ "key": "YQ==", "value": "A".repeat(1_400_000) });
+    assert_eq!(cluster.etcd_json(2, Some(tls), Some(&tenant), "kv/put", &put).await.0, 200);
+
+    let problem =
+        wait_for_problem(&cluster, "keyspace_full", &format!("etcd keyspace {full} (1.0 MiB")).await;
+    assert!(problem["next_step"].as_str().unwrap().contains(&format!("flotilla etcd quota {full} ")));
+    let scrape = async |token: &str, nodes: &[u64]| {
+        let mut pages = String::new();
+        for node in nodes {
+            pages += &cluster.http_as(*node, tls, Some(token), "GET /metrics", "").await.1;
+        }
+        pages
+    };
+    let keys_of = |name| format!("flotilla_keyspace_keys{{keyspace=\"{name}\"}} ");
+    let pages = eventually("each keyspace has one reporter", WAIT_TIMEOUT, async || {
+        let pages = scrape(&monitor, &[1, 2, 3]).await;
+        let reporters = [&full, &other].map(|name| pages.matches(&keys_of(name)).count());
+        (reporters == [1, 1]).then_some(pages).ok_or(format!("{reporters:?}"))
+    })
+    .await;
+    for series in [
+        format!("{}1", keys_of(&full)),
+        format!("flotilla_keyspace_writes_total{{keyspace=\"{full}\"}} 1"),
+        r#"flotilla_keyspaces{state="full"} 1"#.to_owned(),
+        r#"flotilla_gateway_requests_total{protocol="etcd",operation="put",outcome="ok"} 1"#.to_owned(),
+    ] {
+        assert!(pages.lines().any(|line| line == series), "{series}");
+    }
+    for (token, may_see) in [(&monitor, true), (&tenant, false)] {
+        let status = cluster.flotilla_as(&["--token", token], &["status", "--json"]).await.stdout;
+        let overview = cluster.http_as(1, tls, Some(token), "GET /api/overview", "").await.1;
+        for report in [status, overview, scrape(token, &[1, 2, 3]).await] {
+            assert!(report.contains("keyspaces") || report.contains("\"etcd\""), "{report}");
+            assert_eq!(report.contains("secret"), may_see, "{report}");
+        }
+    }
+
+    cluster.kill9(&[3]);
+    wait_for_problem(&cluster, "keyspace_full", &full).await;
+    let pages = scrape(&monitor, &[1, 2]).await;
+    assert!(pages.contains("flotilla_keyspaces{") && !pages.contains(&other));
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn surviving_leader_does_not_make_shards_count_as_served() {

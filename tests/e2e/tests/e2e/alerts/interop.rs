@@ -81,16 +81,16 @@ async fn check(prometheus: &Prometheus, query: &Query) -> Result<(), String> {
     Ok(())
 }
 
-/// The cluster is secure, and Prometheus has only the token of a user without roles.
+/// The cluster is secure, and Prometheus has only the role `monitor`, without grants.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_rule_and_panel_query_returns_data() {
     let program = tools::pinned("prometheus");
-    let builder = Cluster::builder().secure().http().weight(Weight::Medium);
+    let builder = Cluster::builder().secure().http().etcd().weight(Weight::Medium);
     let cluster =
         builder.tiny_snapshots().cluster_setting("snapshot-bytes-per-second", 8 << 10).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2])]).await;
-    let token = add_user(&client, "prometheus", Vec::new()).await;
+    let token = add_user(&client, "monitor", Vec::new()).await;
     let http_address = |node| cluster.node(node).spec().http.clone().unwrap();
     let targets: Vec<String> = cluster.nodes().into_iter().map(http_address).collect();
     let credentials = ScrapeCredentials { ca_cert: &cluster.certs_dir().join("ca.crt"), token: &token };
@@ -125,6 +125,8 @@ async fn every_rule_and_panel_query_returns_data() {
     pending.extend(dashboard_queries());
     let data = eventually("every query returns data", WAIT_TIMEOUT * 2, async || {
         cluster.http(1, "PUT /v1/kv/small", "value").await;
+        let tls = cluster.credentials().tls.as_ref();
+        cluster.etcd_json(1, tls, None, "kv/put", &serde_json::json!({ "key": "YQ==" })).await;
         client.get("large").await.map_err(|error| error.to_string())?;
         let mut failures = Vec::new();
         for at in (0..pending.len()).rev() {
