@@ -46,7 +46,8 @@ impl Client {
         if self.rng.permille(100) {
             self.connection.change_node(self.rng.index(8));
         }
-        let factor = if Instant::now() < self.busy_until { 1 } else { SLOWDOWN };
+        let is_fast = Instant::now() < self.busy_until || self.keyspace.state.lock().is_quiet;
+        let factor = if is_fast { 1 } else { SLOWDOWN };
         self.stop.run_until_cancelled(sleep(self.rng.millis(1, ms_max) * factor)).await.is_some()
     }
 

@@ -61,6 +61,9 @@ struct State {
     lease: i64,
     /// The next revision of each watcher, or 0 if it starts afresh.
     cursors: [i64; watcher::OTHERS.end],
+    /// Whether the writers have stopped. All watchers then follow all keys, because etcd sends no progress on
+    /// a stream with a watcher that starts after the current revision.
+    is_quiet: bool,
     /// The first error that no valid request may get.
     wrong_error: Option<Status>,
 }
@@ -148,6 +151,7 @@ impl EtcdWorkload {
 
     /// Starts the clients, which slow down after `busy`. It may be called again after a finish.
     pub fn start(&mut self, busy: Duration) {
+        self.keyspace.state.lock().is_quiet = false;
         let busy_until = Instant::now() + busy;
         let client =
             |tasks: &Tasks| Client { busy_until, stop: tasks.stop.clone(), ..self.client(&self.target) };
@@ -165,6 +169,7 @@ impl EtcdWorkload {
     /// Stops the clients that write, once their calls have returned.
     pub async fn stop_writers(&mut self) {
         self.writers.stop().await;
+        self.keyspace.state.lock().is_quiet = true;
     }
 
     /// Stops the clients, and compacts the whole history. Returns the number of keys.

@@ -46,12 +46,13 @@ impl Client {
     }
 
     fn watcher(&self, id: usize) -> WatchCreateRequest {
-        let is_reference = REFERENCE.contains(&id);
-        let (key, range_end) = if is_reference { (ALL_KEYS, ALL_KEYS) } else { random_range(&self.rng) };
+        let state = self.keyspace.state.lock();
+        let watches_all = REFERENCE.contains(&id) || state.is_quiet;
+        let (key, range_end) = if watches_all { (ALL_KEYS, ALL_KEYS) } else { random_range(&self.rng) };
         WatchCreateRequest {
             key,
             range_end,
-            start_revision: self.keyspace.state.lock().cursors[id],
+            start_revision: state.cursors[id],
             prev_kv: self.rng.permille(500),
             progress_notify: self.rng.permille(500),
             watch_id: id as i64 + 1,
