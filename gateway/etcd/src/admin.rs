@@ -8,7 +8,6 @@ use flotilla_etcd_messages::keyspace::{
 };
 use flotilla_gateway::{Call, Error, Reason};
 use flotilla_keyspace::Effect;
-use flotilla_proto::kv_v1::Consistency;
 use flotilla_server::auth::audit;
 use flotilla_types::keys::{check_keyspace_name, keyspace_name, keyspaces_prefix};
 use flotilla_types::limits::KEY_BYTES_MAX;
@@ -65,13 +64,13 @@ impl EtcdServer {
         if flotilla_keyspace::effect(&request) != Effect::Reads {
             return Err(invalid("the request may change the keyspace: call Write"));
         }
-        Ok(self.send(&tenant, &request, Consistency::Linearizable).await?)
+        Ok(self.send(&tenant, &request).await?)
     }
 
     pub(crate) async fn admin_write(&self, call: &Call, request: CallRequest) -> Result<Response, Status> {
         let (tenant, request) = admit(call, request)?;
         audit::detail(format_args!("{} the keyspace {}", action(&request), tenant.name));
-        let response = self.send(&tenant, &request, Consistency::Linearizable).await?;
+        let response = self.send(&tenant, &request).await?;
         if let Some(reason) = failure(&response) {
             audit::outcome(reason.as_str_name());
         }

@@ -92,7 +92,7 @@ impl EtcdServer {
         &self,
         tenant: &Tenant,
         kind: request::Kind,
-        mut consistency: Consistency,
+        consistency: Consistency,
     ) -> Result<Response, Status> {
         let is_counted = !matches!(kind, request::Kind::Events(_) | request::Kind::Describe(_));
         let request = Request { kind: Some(kind), is_copy: false };
@@ -103,20 +103,16 @@ impl EtcdServer {
         let convert = if effect == Effect::Reads { error::of_gateway } else { error::of_write };
         let mut may_create = *tenant.name == *DEFAULT_KEYSPACE;
         loop {
-            let response = self.send(tenant, &request, consistency).await.map_err(convert)?;
+            let response = match consistency {
+                Consistency::Stale => Box::pin(self.read_stale(tenant, &request)).await,
+                _ => self.send(tenant, &request).await,
+            };
+            let response = response.map_err(convert)?;
             match failure(&response) {
-                // The replica may not have applied the creation, or that revision, yet.
-                Some(Failed::KeyspaceNotFound | Failed::Importing | Failed::FutureRevision)
-                    if consistency == Consistency::Stale =>
-                {
-                    consistency = Consistency::Linearizable;
-                    continue;
-                }
                 Some(Failed::KeyspaceNotFound) if std::mem::take(&mut may_create) => {
                     Box::pin(self.create_default(tenant)).await?;
                     continue;
                 }
-                Some(Failed::KeyspaceNotFound) => self.0.traffic.remove(&tenant.name),
                 _ if is_counted && response.keyspace.is_some() => {
                     let counters = self.counters(tenant);
                     let counter = if effect == Effect::Reads { &counters.reads } else { &counters.writes };
@@ -145,7 +141,34 @@ impl EtcdServer {
 
     /// Sends `request` as it is: it creates nothing and counts no traffic. The caller must check the user's
     /// permissions.
-    pub(crate) async fn send(
+    pub(crate) async fn send(&self, tenant: &Tenant, request: &Request) -> Result<Response, Error> {
+        let response = self.execute(tenant, request, Consistency::Linearizable).await?;
+        match (&response.keyspace, failure(&response)) {
+            (Some(keyspace), _) => self.counters(tenant).latest.lock().advance_to(keyspace),
+            (None, None | Some(Failed::KeyspaceNotFound)) => self.0.traffic.remove(&tenant.name),
+            // The request is invalid, and was not sent.
+            (None, Some(_)) => {}
+        }
+        Ok(response)
+    }
+
+    /// Reads from any replica, unless that is behind what this node has served. A member of etcd has applied
+    /// all that it has served, so its clients' stale reads see their own writes and events.
+    async fn read_stale(&self, tenant: &Tenant, request: &Request) -> Result<Response, Error> {
+        let counters = self.counters(tenant);
+        let served = *counters.latest.lock();
+        let response = self.execute(tenant, request, Consistency::Stale).await?;
+        let may_be_lag = matches!(failure(&response), Some(Failed::Importing | Failed::FutureRevision));
+        match &response.keyspace {
+            Some(keyspace) if !may_be_lag && !served.is_after(keyspace) => {
+                counters.latest.lock().advance_to(keyspace);
+                Ok(response)
+            }
+            _ => self.send(tenant, request).await,
+        }
+    }
+
+    async fn execute(
         &self,
         tenant: &Tenant,
         request: &Request,
@@ -175,7 +198,7 @@ impl EtcdServer {
         let generation = Bytes::copy_from_slice(&generation.to_be_bytes());
         let create = request::Kind::Create(CreateRequest { generation, ..CreateRequest::default() });
         let request = Request { kind: Some(create), is_copy: false };
-        match self.send(tenant, &request, Consistency::Linearizable).await {
+        match self.send(tenant, &request).await {
             Ok(response) if failure(&response) == Some(Failed::KeyspaceExists) => Ok(()),
             Ok(response) => succeeded(tenant, response).map(drop),
             // Whatever became of the creation, the client's own request has had no effect.

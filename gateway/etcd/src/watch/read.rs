@@ -7,7 +7,6 @@ use flotilla_etcd_messages::keyspace::{
     Empty, EventsRequest, Keyspace, Position, Request, Response, request, response,
 };
 use flotilla_etcd_messages::mvcc::Event;
-use flotilla_proto::kv_v1::Consistency;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
@@ -127,9 +126,7 @@ impl Reader {
                 Some(kind @ request::Kind::Describe(_)) => {
                     Box::pin(server.try_call(tenant, kind.clone())).await
                 }
-                _ => Box::pin(server.send(tenant, &request, Consistency::Linearizable))
-                    .await
-                    .map_err(error::of_gateway),
+                _ => Box::pin(server.send(tenant, &request)).await.map_err(error::of_gateway),
             };
             let status = match result {
                 Ok(response) => return Ok(response),

@@ -117,6 +117,21 @@ async fn responses_beyond_the_message_limit_cross_nodes_at_one_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn serializable_read_sees_the_writes_that_its_node_has_acknowledged() {
+    let (cluster, _) =
+        Cluster::builder().nodes(3).shards(1).etcd().start_with_groups(&[(1, &[1, 2, 3])]).await;
+    for node in cluster.nodes() {
+        let etcd = Etcd::new(&cluster, node, "default");
+        for round in 0..10 {
+            let written = etcd.put("key", vec![round]).await.unwrap().header.unwrap().revision;
+            let request = RangeRequest { key: "key".into(), serializable: true, ..Default::default() };
+            let read: RangeResponse = etcd.call("KV/Range", request).await.unwrap();
+            assert_eq!(read.kvs[0].mod_revision, written, "node {node}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn full_quota_refuses_one_tenant_and_clears_by_itself() {
     let (cluster, _) = Cluster::single_node().shards(1).etcd().start_with_groups(&[(1, &[1])]).await;
     cluster.flotilla(&["etcd", "create", "small", "--quota", "1MiB"]).await.expect(0, &[]);
