@@ -169,7 +169,7 @@ pub(super) fn problems(view: &ClusterView) -> impl Iterator<Item = Problem> {
         let noun = format::agree(&found, "keyspace", "keyspaces");
         let verb = format::agree(&found, "is", "are");
         let next_step = format!("delete keys, or raise the quota with `flotilla etcd quota {first} SIZE`");
-        Some(Problem::new(kind, format!("etcd {noun} {names} {verb} {condition}"), next_step))
+        Some(Problem::new(kind, format!("the etcd {noun} {names} {verb} {condition}"), next_step))
     })
 }
 
@@ -223,7 +223,7 @@ mod tests {
         let found: Vec<_> = problems(&view).collect();
         assert!(found.iter().all(|problem| problem.kind.is_advisory()));
         let [full, nearly_full] = &found[..] else { panic!("{found:?}") };
-        assert!(full.message.starts_with("etcd keyspace full (1000 B of 1000 B) is full"), "{full}");
+        assert!(full.message.starts_with("the etcd keyspace full (1000 B of 1000 B) is full"), "{full}");
         assert!(full.next_step.contains("`flotilla etcd quota full SIZE`"), "{full}");
         assert!(nearly_full.message.ends_with(" and 2 more are nearly full"), "{nearly_full}");
     }
