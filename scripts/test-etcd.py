@@ -122,8 +122,8 @@ class Cluster:
         return next(it for it in json.loads(self.run("etcd", "list", "--json"))["keyspaces"] if it["name"] == name)
 
     def kill_leader(self, gid: int) -> None:
-        replicas = ((node["node"], replica) for node in self.status()["nodes"] for replica in node["replicas"])
-        leader = next(node for node, replica in replicas if replica["gid"] == gid and replica["role"] == "leader")
+        replicas = (replica for node in self.status()["nodes"] for replica in node["replicas"])
+        leader = next(it["leader_node"] for it in replicas if it["gid"] == gid and it["leader_node"])
         os.kill(int((self.dir / f"node-{leader}/pid").read_text()), signal.SIGKILL)
 
 
