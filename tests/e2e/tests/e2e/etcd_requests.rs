@@ -1,4 +1,4 @@
-//! The etcd API's large responses, limits, quota and leases, over gRPC.
+//! The etcd API's large responses, limits, quota, leases, watches and locks, over gRPC.
 
 use std::time::Duration;
 
@@ -6,14 +6,16 @@ use bytes::Bytes;
 use flotilla_client::{Code as Refusal, ErrorKind, Op};
 use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_etcd_messages::lock::{LockRequest, LockResponse};
 use flotilla_etcd_messages::rpc::*;
 use flotilla_proto::kv_v1::op::{KeyspaceOp, Kind};
 use flotilla_types::keys::keyspace_key;
 use futures::future::{join, join_all};
 use futures::{TryStreamExt, stream};
 use prost::Message;
+use tokio::time::timeout;
 use tonic::client::Grpc;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 const WAIT: Duration = Duration::from_secs(60);
@@ -31,18 +33,26 @@ impl Etcd {
         Self { grpc: Grpc::new(service.expect("an address")).max_decoding_message_size(usize::MAX), keyspace }
     }
 
+    /// Sends `messages` to the method at `path`.
+    async fn open<R: Message + Default + 'static>(
+        &self,
+        path: &str,
+        messages: Vec<impl Message + 'static>,
+    ) -> Result<Streaming<R>, Status> {
+        let mut request = Request::new(stream::iter(messages));
+        request.metadata_mut().insert("flotilla-keyspace", self.keyspace.parse().expect("a name"));
+        let mut grpc = self.grpc.clone();
+        grpc.ready().await.expect("a connection");
+        Ok(grpc.streaming(request, path.parse().expect("a path"), ProstCodec::default()).await?.into_inner())
+    }
+
     /// Sends `messages` to `method`, and returns all responses.
     async fn stream<R: Message + Default + 'static>(
         &self,
         method: &str,
         messages: Vec<impl Message + 'static>,
     ) -> Result<Vec<R>, Status> {
-        let mut request = Request::new(stream::iter(messages));
-        request.metadata_mut().insert("flotilla-keyspace", self.keyspace.parse().expect("a name"));
-        let mut grpc = self.grpc.clone();
-        grpc.ready().await.expect("a connection");
-        let path = format!("/etcdserverpb.{method}").parse().expect("a path");
-        grpc.streaming(request, path, ProstCodec::default()).await?.into_inner().try_collect().await
+        self.open(&format!("/etcdserverpb.{method}"), messages).await?.try_collect().await
     }
 
     async fn call<R: Message + Default + 'static>(
@@ -172,4 +182,69 @@ async fn refused_requests_change_nothing_and_one_stream_keeps_many_leases_alive(
     let requests = (1..=300).map(|id| LeaseKeepAliveRequest { id }).collect();
     let renewed: Vec<LeaseKeepAliveResponse> = etcd.stream("Lease/LeaseKeepAlive", requests).await.unwrap();
     assert!(renewed.iter().map(|it| (it.id, it.ttl)).eq((1..=300).map(|id| (id, ttl(id)))), "{renewed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watcher_gets_a_revision_of_many_pages_whole_and_ends_with_its_keyspace() {
+    let (cluster, _) = Cluster::single_node().shards(1).etcd().start_with_groups(&[(1, &[1])]).await;
+    let etcd = Etcd::new(&cluster, 1, "default");
+    let keys = ["a0", "a1", "a2", "b0", "b1", "b2", "b3", "b4", "b5", "b6", "b7", "b8", "b9"];
+    for key in keys {
+        etcd.put(key, vec![1; MIB]).await.unwrap();
+    }
+    let create =
+        WatchCreateRequest { key: "a".into(), range_end: "c".into(), prev_kv: true, ..Default::default() };
+    let request = WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
+    let mut watch = etcd.open::<WatchResponse>("/etcdserverpb.Watch/Watch", vec![request]).await.unwrap();
+    let mut next = async || timeout(WAIT, watch.message()).await.unwrap().unwrap().unwrap();
+    assert!(next().await.created);
+    // The node's feed reads the first revision. The second is too large for it, so the stream reads that.
+    for (key, range_end, deleted) in [("a", "b", &keys[..3]), ("b", "c", &keys[3..])] {
+        let deletion = DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false };
+        etcd.call::<DeleteRangeResponse>("KV/DeleteRange", deletion).await.unwrap();
+        let previous: Vec<_> = next().await.events.into_iter().map(|event| event.prev_kv.unwrap()).collect();
+        assert_eq!(previous.iter().map(|kv| &kv.key).collect::<Vec<_>>(), deleted);
+        assert!(previous.iter().all(|kv| kv.value.len() == MIB));
+    }
+    cluster.flotilla(&["etcd", "delete", "default", "--yes"]).await.expect(0, &[]);
+    let last = next().await;
+    assert!(last.canceled && last.compact_revision > 0, "{last:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_passes_over_waiters_that_were_cancelled_or_have_lost_their_lease() {
+    let (cluster, _) = Cluster::single_node().shards(1).etcd().start_with_groups(&[(1, &[1])]).await;
+    let etcd = Etcd::new(&cluster, 1, "default");
+    let has_keys = async |expected: &[&str]| {
+        eventually("the queue has its keys", WAIT, async || {
+            let keys: Vec<_> =
+                etcd.range("l/", "l0").await.unwrap().kvs.into_iter().map(|kv| kv.key).collect();
+            if keys == expected { Ok(()) } else { Err(format!("{keys:?}")) }
+        })
+        .await;
+    };
+    let keys = ["l/a", "l/b", "l/c", "l/d"];
+    let mut calls = Vec::new();
+    for (lease, count) in (10..).zip(1..=keys.len()) {
+        let grant = LeaseGrantRequest { id: lease, ttl: 600 };
+        etcd.call::<LeaseGrantResponse>("Lease/LeaseGrant", grant).await.unwrap();
+        let client = Etcd::new(&cluster, 1, "default");
+        calls.push(tokio::spawn(async move {
+            let request = vec![LockRequest { name: "l".into(), lease }];
+            client.open::<LockResponse>("/v3lockpb.Lock/Lock", request).await?.message().await
+        }));
+        has_keys(&keys[..count]).await;
+    }
+    let [holder, cancelled, expired, last] = calls.try_into().unwrap();
+    assert_eq!(holder.await.unwrap().unwrap().unwrap().key, "l/a");
+    cancelled.abort();
+    has_keys(&["l/a", "l/c", "l/d"]).await;
+    for id in [12, 10] {
+        etcd.call::<LeaseRevokeResponse>("Lease/LeaseRevoke", LeaseRevokeRequest { id }).await.unwrap();
+    }
+    let (expired, last) = timeout(WAIT, join(expired, last)).await.unwrap();
+    assert_eq!(code_and_text(expired.unwrap()).1, "mutex: session is expired");
+    // Four keys were put, and three deleted.
+    let LockResponse { header, key } = last.unwrap().unwrap().unwrap();
+    assert_eq!((header.unwrap().revision, key), (1 + 4 + 3, "l/d".into()));
 }
