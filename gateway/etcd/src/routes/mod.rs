@@ -118,11 +118,14 @@ impl EtcdPort {
         }
         match self.probe(head.uri.path()) {
             Some(page) => respond(page),
-            None => {
-                Box::pin(
-                    async move { Ok(self.call_json(&head, body).await.unwrap_or_else(|it| json_error(&it))) },
-                )
-            }
+            None => Box::pin(async move {
+                let call = |body| self.call_json(&head, body);
+                let response = match head.version {
+                    Version::HTTP_2 => Box::pin(requests::discarding_the_rest(body, call)).await,
+                    _ => call(body).await,
+                };
+                Ok(response.unwrap_or_else(|status| json_error(&status)))
+            }),
         }
     }
 

@@ -1,12 +1,18 @@
 //! Reads the messages of a request's body, whether it is gRPC or JSON.
 
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::{Buf, Bytes, BytesMut};
 use flotilla_gateway::{Error, Reason};
 use flotilla_server::quota::{ClientQuota, MemoryPermit};
 use futures::{StreamExt, stream};
 use http_body::Body as _;
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, StreamBody};
+use parking_lot::Mutex;
 use serde::de::IgnoredAny;
+use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
@@ -19,6 +25,21 @@ use crate::json;
 const STREAMED_JSON_BYTES_MAX: usize = 32 * 1024;
 /// The size from which JSON waits for memory. The listener does that for gRPC.
 const COUNTED_BYTES_MIN: usize = 128 * 1024;
+/// For how long the rest of a refused request is discarded.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Passes `body` to `call`, and then reads what that has dropped. HTTP/2 resets a request that is answered
+/// before its end, and curl reports the reset instead of the response.
+pub(super) async fn discarding_the_rest<F: Future>(body: Body, call: impl FnOnce(Body) -> F) -> F::Output {
+    let shared = Arc::new(Mutex::new(body));
+    let lent = shared.clone();
+    let frames = stream::poll_fn(move |cx| Pin::new(&mut *lent.lock()).poll_frame(cx));
+    let output = call(Body::new(StreamBody::new(frames))).await;
+    if let Some(mut rest) = Arc::into_inner(shared).map(Mutex::into_inner) {
+        let _ = timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = rest.frame().await {} }).await;
+    }
+    output
+}
 
 /// Decodes a request. Unknown fields are ignored, because newer clients send some to every etcd.
 pub(super) fn decode<M: prost::Message + Default>(request: Bytes) -> Result<M, Status> {

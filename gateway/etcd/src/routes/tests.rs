@@ -270,6 +270,18 @@ async fn oversized_request_is_refused_before_it_has_arrived() {
     assert_eq!((status, &body["error"]), (400, &json!("etcdserver: request is too large")));
 }
 
+#[tokio::test(start_paused = true)]
+async fn json_over_http2_is_refused_only_after_its_body_has_ended() {
+    let port = TestPort::new(Enforcement::On);
+    let (send, body) = futures::channel::mpsc::unbounded::<Result<Frame<Bytes>, Status>>();
+    let mut request = port.request("/v3/kv/put", &[], Body::new(StreamBody::new(body)));
+    *request.version_mut() = Version::HTTP_2;
+    let mut call = port.routes.serve(request);
+    assert!((&mut call).now_or_never().is_none());
+    drop(send);
+    assert_eq!(call.now_or_never().unwrap().unwrap().status(), 400);
+}
+
 #[tokio::test]
 async fn web_page_is_refused_and_a_form_post_from_curl_is_not() {
     let port = TestPort::new(Enforcement::Off);
