@@ -112,7 +112,9 @@ pub async fn run(global: &GlobalArgs, args: &CopyArgs) -> Result<()> {
     let mut source = Source::connect(connector, retry_time).await?;
     if existing.as_ref().is_some_and(|keyspace| keyspace.id == source.cluster_id) {
         return Err(exit::usage_error(format!(
-            "the source is keyspace {name} itself; check FROM, --from-keyspace and --endpoints"
+            "the source is keyspace {name} itself, or was restored from a backup of it; check FROM, \
+             --from-keyspace and --endpoints. Only if FROM is another cluster, first run `flotilla etcd \
+             delete {name}`"
         )));
     }
     let status = source.status().await?;
