@@ -7,19 +7,23 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::Result;
 use flotilla_admin::FailedCall;
+use flotilla_admin::keyspaces::Keyspaces;
 use flotilla_client::rpc::with_timeout;
 use flotilla_cloud_migration::RestorePhase;
 use flotilla_proto::duration::format_time_millis;
+use flotilla_proto::format::agree;
 use flotilla_proto::restore_v1::{RestoreProgress, RunRequest};
 use serde_json::json;
 
 use super::client::MigrationClient;
 use crate::GlobalArgs;
 use crate::progress::Progress;
-use crate::{exit, output, table};
+use crate::{connect, exit, output, table};
 
 /// The longest time that a node gets to accept the request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// For how long a finished restore tries to list the etcd keyspaces.
+const KEYSPACE_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `flotilla restore`.
 #[derive(clap::Args, Debug)]
@@ -113,9 +117,21 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: RestoreArg
     drop(bar);
     report_result(global, &request, &progress)?;
     if !request.follow && !request.abandon {
+        report_keyspaces(global).await;
         super::first_backup::warn_if_unscheduled(client).await;
     }
     Ok(())
+}
+
+/// Reports the restored etcd keyspaces, which the count of keys omits. The restore has succeeded, so errors
+/// are ignored.
+async fn report_keyspaces(global: &GlobalArgs) {
+    let list =
+        async { Keyspaces::of(&connect::for_one_admin_operation(global).await.ok()?).list().await.ok() };
+    let listed = tokio::time::timeout(KEYSPACE_LIST_TIMEOUT, Box::pin(list)).await;
+    let Some(keyspaces) = listed.ok().flatten().filter(|all| !all.is_empty()) else { return };
+    let noun = agree(&keyspaces, "keyspace", "keyspaces");
+    output::stderr_line(format!("also restored {} etcd {noun}; see `flotilla etcd list`", keyspaces.len()));
 }
 
 /// Runs a restore on the first of `endpoints` that accepts it, and fails over to another if that node fails.

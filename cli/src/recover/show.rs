@@ -95,6 +95,7 @@ fn losses_text(losses: &ShardLosses, is_refilled: bool) -> String {
         text += &line(&losses.partial, "the backup replaces the partial copy of an interrupted move");
     } else {
         text += &line(&losses.partial, "only part of an interrupted move is left; SOME KEYS MAY BE LOST");
+        text += &line(&losses.partial, "ANY ETCD KEYSPACE THERE IS LOST");
         text += &line(&losses.missing, "no copy is left; ALL KEYS ARE LOST");
     }
     if text.is_empty() { "No shard loses a write.\n".to_owned() } else { text + TORN_TRANSACTIONS }
