@@ -112,11 +112,11 @@ async fn copy_stays_exact_while_the_source_changes(cluster: &Cluster, source: &E
     responses.set_fault(LinkFault::Reset);
     retry(async || (links.forward.hits() > 1).then_some(()).ok_or("no connection was reset")).await;
     responses.heal();
-    let revision = source.list(0).await.unwrap().0;
+    let count = source.list(0).await.unwrap().1.len() as u64;
     let describe = async || cluster.keyspaces.describe("copy").await.unwrap().unwrap();
-    retry(async || Some(describe().await).filter(|it| it.revision == revision).ok_or("behind")).await;
+    retry(async || Some(describe().await).filter(|it| it.keys == count).ok_or("behind")).await;
 
-    // A write during the comparison sends the copy back, and the end of a lease does not.
+    // A write makes the comparison start again, and the end of a lease does not.
     hold_after(responses, MEBIBYTE, async || copy.type_finish().await).await;
     source.put("late", "write", 0).await;
     responses.heal();
@@ -150,6 +150,7 @@ async fn copy_opens_only_an_equal_keyspace_and_can_be_repeated_until_then() {
     let source = cluster.etcd("source");
     source.put("key", "old", 0).await;
     source.put("key", vec![1; 2000], 0).await;
+    source.grant(1, 600).await;
     let from = format!("{} --from-keyspace source", cluster.etcd_address);
     cluster.assert_fails(&format!("copy {CLOSED_ENDPOINT} copy"), EXIT_UNREACHABLE, "cannot read the source");
     cluster.assert_fails(&format!("copy {from} source --yes"), EXIT_USAGE, "is keyspace source itself");
