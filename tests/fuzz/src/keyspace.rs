@@ -100,7 +100,8 @@ pub fn run(data: &[u8]) {
         shard.expire(time_ms);
         let Some(after) = shard.describe(&key) else { continue };
         assert_eq!(after.keys, shard.count_keys(&key, time_ms), "after {request:?}");
-        assert!(after.purged <= after.revision && after.compacted <= after.revision, "{after:?}");
+        // An import lacks the events of its first revision, which therefore counts as compacted.
+        assert!(after.purged <= after.compacted && after.compacted <= after.revision + 1, "{after:?}");
         if let Some(before) = before.filter(|_| !matches!(request.kind, Some(request::Kind::Create(_)))) {
             assert!(before.revision <= after.revision, "{request:?} changed {before:?} to {after:?}");
         }

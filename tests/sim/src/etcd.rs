@@ -30,6 +30,8 @@ const KEYSPACES: u64 = 2;
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A key has an index row and the row of its last change.
 const ROWS_PER_KEY: usize = 2;
+/// One row names the header, and one schedules the automatic compaction.
+const ROWS_PER_KEYSPACE: usize = 2;
 
 /// The keyspaces and their clients. Without etcd clients in the plan, there are none.
 pub(crate) struct Keyspaces {
@@ -146,7 +148,7 @@ async fn finish(
     let keys = keys.map_err(describe)?;
     let counts = workload.check(excuses).map_err(describe)?;
     counts.into_iter().for_each(|(name, count)| world.count(name, count));
-    wait_for_rows(serving, workload, ROWS_PER_KEY * keys).await
+    wait_for_rows(serving, workload, ROWS_PER_KEY * keys + ROWS_PER_KEYSPACE).await
 }
 
 /// Waits until the keyspace of `workload` has `expected` rows apart from its header.
