@@ -39,8 +39,6 @@ use crate::restore::{RESTORE_ID, keys, restore};
 const LEASE: i64 = 7;
 const LEASE_MS: u64 = 2000;
 const MINUTE_MS: u64 = 60_000;
-/// The id of the recovery. A move before it is at config 2.
-const RECOVERY: u64 = 3;
 
 fn header() -> Bytes {
     keyspace_key(b"tenant")
@@ -202,8 +200,14 @@ impl Shard {
         Self { cluster }
     }
 
+    /// Returns the id of a recovery, which is the number of the next config.
+    fn recovery(&self) -> u64 {
+        self.cluster.configs.len() as u64
+    }
+
     fn recovery_step(&mut self, kind: &StepKind) {
-        let step = RecoveryStep { recovery: RECOVERY, now_ms: self.cluster.now_ms, kind: Some(kind.clone()) };
+        let step =
+            RecoveryStep { recovery: self.recovery(), now_ms: self.cluster.now_ms, kind: Some(kind.clone()) };
         for group in &mut self.cluster.groups {
             assert_eq!(group.commit(Kind::Recovery(step.clone())).code(), Code::Ok);
         }
@@ -212,7 +216,7 @@ impl Shard {
     /// Gives the shard to group `holder` in a recovery.
     fn recover(&mut self, holder: u64, damaged: Vec<u32>, refill: Vec<u32>) {
         self.recovery_step(&StepKind::Pause(Pause { lost_quorum: false }));
-        let config = Some(ShardConfig { num: RECOVERY, shards: vec![holder], cluster_version: THIRD });
+        let config = Some(ShardConfig { num: self.recovery(), shards: vec![holder], cluster_version: THIRD });
         let version_floor = raised_counter(0, self.cluster.now_ms);
         self.recovery_step(&StepKind::Reset(Reset { config, damaged, refill, version_floor }));
     }
@@ -326,11 +330,13 @@ fn only_a_new_lease_needs_a_trusted_clock() {
 #[test]
 fn other_apis_see_no_rows_of_a_keyspace_and_a_node_sees_its_header() {
     let mut shard = tenant();
+    shard.pass(LEASE_MS - 1);
     shard.renew(UNLIMITED);
     let polled = shard.serving().get(&header(), 0);
     shard.call(put("a", "2", 0));
     assert!(shard.serving().get(&header(), 0).version > polled.version);
-    shard.expire_after(LEASE_MS);
+    shard.expire_after(1);
+    assert_eq!(shard.lease(), None);
     let version = shard.run(cluster::put(b"native", b"v", 0)).version;
     assert_eq!(shard.events(polled.version).unwrap(), format!("{version}:native=v"));
 
@@ -490,7 +496,7 @@ fn recovery_raises_the_revision_only_in_a_damaged_shard() {
 fn refill_from_a_backup_needs_version_3_and_raises_the_revision() {
     let mut shard = tenant();
     let rows = keys(&shard.cluster).into_values().map(|row| row.into_stored()).collect();
-    let batch = RestoreRows { restore: RECOVERY, last: true, rows, ..RestoreRows::default() };
+    let batch = RestoreRows { restore: shard.recovery(), last: true, rows, ..RestoreRows::default() };
     let version = |kind| ShardKv::required_version(&Command { kind: Some(kind) });
     assert_eq!(version(Kind::RestoreRows(batch.clone())), THIRD);
     assert_eq!(version(Kind::RestoreRows(RestoreRows::default())), FIRST);
