@@ -36,22 +36,24 @@ struct Sample {
 #[derive(Clone)]
 pub struct KeyspaceMonitor {
     context: Arc<NodeContext>,
-    etcd: EtcdServer,
+    /// The gateway holds this monitor among its routes, so holding the server would keep the node alive.
+    read_traffic: Arc<dyn Fn() -> Vec<Traffic> + Send + Sync>,
     /// The two latest samples, the older one first.
     samples: Arc<Mutex<[Sample; 2]>>,
 }
 
 impl KeyspaceMonitor {
-    pub fn new(context: Arc<NodeContext>, etcd: EtcdServer) -> Self {
+    pub fn new(context: Arc<NodeContext>, etcd: &EtcdServer) -> Self {
         let samples = std::array::from_fn(|_| Sample { taken: Instant::now(), counts: BTreeMap::new() });
-        Self { context, etcd, samples: Arc::new(Mutex::new(samples)) }
+        Self { context, read_traffic: etcd.traffic_reader(), samples: Arc::new(Mutex::new(samples)) }
     }
 
     /// Samples the gateway's counters until the node stops.
     pub async fn record(self) {
         loop {
             sleep_until(self.context.store.aligned_deadline(SAMPLE_INTERVAL)).await;
-            let counts = self.etcd.traffic().into_iter().map(|it| (it.name, [it.reads, it.writes])).collect();
+            let counts =
+                (self.read_traffic)().into_iter().map(|it| (it.name, [it.reads, it.writes])).collect();
             let mut samples = self.samples.lock();
             samples[0] = Sample { taken: Instant::now(), counts };
             samples.swap(0, 1);
@@ -69,7 +71,7 @@ impl KeyspaceMonitor {
 
     /// Returns the counters of the [`REPORTED_MAX`] keyspaces that have had the most requests.
     pub fn traffic(&self) -> Vec<Traffic> {
-        let mut traffic = self.etcd.traffic();
+        let mut traffic = (self.read_traffic)();
         traffic.sort_by_key(|it| Reverse(it.reads + it.writes));
         traffic.truncate(REPORTED_MAX);
         traffic
@@ -85,7 +87,7 @@ impl KeyspaceMonitor {
 
     /// Returns the keyspaces that are in use, the busiest first.
     fn rates(&self) -> Vec<KeyspaceTraffic> {
-        let traffic = self.etcd.traffic();
+        let traffic = (self.read_traffic)();
         let [older, _] = &*self.samples.lock();
         let seconds = older.taken.elapsed().as_secs_f64().max(1.0);
         let rates = traffic.into_iter().map(|now| {

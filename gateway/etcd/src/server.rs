@@ -24,7 +24,7 @@ pub(crate) struct Inner {
     gateway: Gateway,
     has_tls: bool,
     metrics: Arc<RequestMetrics>,
-    pub traffic: TrafficTable,
+    pub traffic: Arc<TrafficTable>,
     feeds: Feeds,
     pub last_lease_id: AtomicU64,
 }
@@ -37,7 +37,7 @@ impl EtcdServer {
             gateway: gateway.clone(),
             has_tls,
             metrics: Arc::default(),
-            traffic: TrafficTable::default(),
+            traffic: Arc::default(),
             feeds: Feeds::default(),
             last_lease_id: AtomicU64::new(0),
         }))
@@ -51,6 +51,12 @@ impl EtcdServer {
     /// Returns what this node has served of each keyspace, in the order of their names.
     pub fn traffic(&self) -> Vec<Traffic> {
         self.0.traffic.snapshot()
+    }
+
+    /// Returns a function like [`Self::traffic`] that does not keep the gateway alive.
+    pub fn traffic_reader(&self) -> Arc<dyn Fn() -> Vec<Traffic> + Send + Sync> {
+        let table = self.0.traffic.clone();
+        Arc::new(move || table.snapshot())
     }
 
     pub(crate) fn gateway(&self) -> &Gateway {

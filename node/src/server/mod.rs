@@ -74,7 +74,7 @@ impl Servers {
         let redis = RedisServer::new(&gateway, context.access.clone(), info, health.serving_check());
         redis.set_local_replicas(local_replicas::Reader(CommandHandler::new(context.clone())));
         let etcd = EtcdServer::new(&gateway, context.env.tls.is_some());
-        let keyspaces = KeyspaceMonitor::new(context.clone(), etcd.clone());
+        let keyspaces = KeyspaceMonitor::new(context.clone(), &etcd);
         let metrics = Metrics::new(Sources {
             context: context.clone(),
             gateway: gateway.metrics().clone(),
