@@ -33,7 +33,12 @@ impl CommandHandler {
             }
             Err(error) => {
                 let refusal = propose_refusal(gid, error);
-                proposed.for_each(|routed| routed.reply = Some(refusal.clone()));
+                // A group without the config that gives it the shard may also lack the cluster version.
+                let machine = (refusal.code() == Code::Invalid).then(|| group.machine());
+                for routed in proposed {
+                    let redirect = machine.as_ref().and_then(|it| it.refuse_unless_serving(routed.shard));
+                    routed.reply = Some(redirect.unwrap_or_else(|| refusal.clone()));
+                }
             }
         }
     }
