@@ -23,7 +23,7 @@ use super::table::{Lineage, StreamId, Table};
 use crate::server::EtcdServer;
 use crate::tenant::Tenant;
 
-/// How long a poll waits for a change. The read that follows shows whether the leader can still be reached.
+/// How long a poll waits for a change. The leader then confirms that it still leads.
 const POLL_WAIT: Duration = Duration::from_secs(5);
 const POLL_TIMEOUT: Duration = Duration::from_secs(6);
 /// The pause after a poll or a read has failed.
@@ -146,10 +146,15 @@ impl Feed {
             };
             if (is_current || !has_watchers) && self.waiters.lock().is_empty() {
                 poll = has_watchers.then(|| poll.unwrap_or_else(|| poll_header(&reader, version)));
-                tokio::select! {
+                let latest = tokio::select! {
                     biased;
-                    Some(latest) = OptionFuture::from(poll.as_mut()) => (poll, version) = (None, latest),
+                    Some(latest) = OptionFuture::from(poll.as_mut()) => latest,
                     () = self.wake.notified() => continue,
+                };
+                poll = None;
+                // Only 0, the version of a missing header, can return after a change.
+                if std::mem::replace(&mut version, latest) == latest && latest.is_some_and(|it| it != 0) {
+                    continue;
                 }
             }
             let waiters = std::mem::take(&mut *self.waiters.lock());
