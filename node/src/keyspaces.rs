@@ -21,8 +21,10 @@ use flotilla_types::{GroupId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// The most keyspaces of which a node reports the size, and the most of which it reports the traffic.
+/// The most keyspaces in each metric, and the most of which `GetKeyspaces` has the traffic.
 pub const REPORTED_MAX: usize = 1000;
+/// The most sizes that `GetKeyspaces` returns. A small keyspace may be the busiest on another node.
+const SIZES_MAX: usize = 16 * 1024;
 /// Rates are averages over one to two of these intervals.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -80,8 +82,8 @@ impl KeyspaceMonitor {
     /// Answers `GetKeyspaces`.
     pub fn report(&self) -> GetKeyspacesResponse {
         let mut sizes = flotilla_raft_store::blocking(|| self.sizes());
-        let omitted = sizes.len().saturating_sub(REPORTED_MAX) as u64;
-        sizes.truncate(REPORTED_MAX);
+        let omitted = sizes.len().saturating_sub(SIZES_MAX) as u64;
+        sizes.truncate(SIZES_MAX);
         GetKeyspacesResponse { sizes, traffic: self.rates(), omitted }
     }
 
