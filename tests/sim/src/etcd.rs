@@ -1,20 +1,25 @@
 //! Runs an [`EtcdWorkload`] on each of two keyspaces, and checks their stored rows.
 //!
-//! The clients know the nodes of both clusters of a continuous backup, and so find the successor after a
-//! cutover. A standby and a fenced source must not serve them.
+//! In a run with a cutover, the clients also reach the successor once it has opened, as through a load
+//! balancer. They keep trying the fenced source, which must not serve them.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_checker::etcd::Excuses;
 use flotilla_checker::invariants::dump_consistency::DumpContents;
+use flotilla_cloud_migration::RestoreOutcome;
+use flotilla_env::net::{CallError, GrpcService};
+use flotilla_node::Node;
 use flotilla_proto::ctrl_v1::Recovery;
 use flotilla_types::keys::keyspace_key;
 use flotilla_types::shard_of_key;
 use flotilla_workload::{EtcdTarget, EtcdWorkload};
 use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep};
+use tower::ServiceExt as _;
 
 use crate::net::{HostId, address, connect, etcd_address};
 use crate::observe::{self, Digests};
@@ -47,21 +52,45 @@ pub fn target(clusters: &[&World], number: u64) -> EtcdTarget {
     };
     EtcdTarget {
         etcd: clusters.iter().flat_map(|world| connect_all(world, etcd_address)).collect(),
-        admin: clusters.iter().take(1).flat_map(|world| connect_all(world, address)).collect(),
+        admin: clusters.iter().flat_map(|world| connect_all(world, address)).collect(),
     }
+}
+
+/// Refuses the calls to `node` until its `cluster` has published a restore. An earlier write would keep it
+/// from becoming a standby.
+fn once_open(cluster: Arc<World>, node: GrpcService) -> GrpcService {
+    let is_published = |node: &Node| {
+        let controller = node.replicas().controller()?;
+        Some(controller.machine().latest_restore()?.outcome() == RestoreOutcome::Published)
+    };
+    GrpcService::new(tower::service_fn(move |request| {
+        let is_open = cluster.hosts().any(|(_, host)| host.with_node(is_published) == Some(Some(true)));
+        let node = node.clone();
+        async move {
+            match is_open {
+                true => node.oneshot(request).await,
+                false => Err(CallError(io::Error::from(io::ErrorKind::ConnectionRefused).into())),
+            }
+        }
+    }))
 }
 
 impl Keyspaces {
     /// Creates the keyspaces in `world`, which must precede the first backup. After a cutover, their clients
     /// go on in `successor`.
-    pub async fn create(world: &Arc<World>, successor: Option<&World>) -> Result<Self, RunError> {
-        let clusters: Vec<&World> = [&**world].into_iter().chain(successor).collect();
+    pub async fn create(world: &Arc<World>, successor: Option<&Arc<World>>) -> Result<Self, RunError> {
         let mut workloads = Vec::new();
         for index in (0..KEYSPACES).filter(|_| world.plan.etcd) {
             let rng = world.rng.fork("etcd", index);
             let name = format!("tenant-{index}-{}", rng.below(100));
-            let target = target(&clusters, FIRST_CLIENT + index);
-            let workload = EtcdWorkload::create(target, name, world.stopwatch.clone(), rng, STEP_TIMEOUT);
+            let mut nodes = target(&[world], FIRST_CLIENT + index);
+            if let Some(successor) = successor {
+                let later = target(&[successor], FIRST_CLIENT + index);
+                for (all, more) in [(&mut nodes.etcd, later.etcd), (&mut nodes.admin, later.admin)] {
+                    all.extend(more.into_iter().map(|node| once_open(successor.clone(), node)));
+                }
+            }
+            let workload = EtcdWorkload::create(nodes, name, world.stopwatch.clone(), rng, STEP_TIMEOUT);
             workloads.push(Box::pin(workload).await.map_err(violation)?);
         }
         Ok(Self { world: world.clone(), workloads })

@@ -185,7 +185,7 @@ async fn run_phases(
     let mut txns = TxnWorkload::start(plan.txn_options(), context);
     let users = UserWorkload::start(world, &source.client);
     let mut queues = Box::pin(Queues::create(world)).await?;
-    let successor = (scenario == Scenario::Cutover).then_some(&*target.world);
+    let successor = (scenario == Scenario::Cutover).then_some(&target.world);
     let mut keyspaces = Box::pin(Keyspaces::create(world, successor)).await?;
     let schedule = random_schedule(&rng);
     // Under heavy faults no dump succeeds, so most runs take their first base before them. An impostor
