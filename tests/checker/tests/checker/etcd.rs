@@ -51,8 +51,9 @@ fn history() -> KeyspaceHistory {
         (vec![put("lock/1", "", 0)], false),                       // 5
         (vec![put("lock/2", "", 0)], false),                       // 6
         (vec![delete("a", "")], false),                            // 7
-        (vec![delete("a", "c")], false),                           // 8
-        (vec![delete("c", "e")], false),                           // 9, which becomes the lease's end
+        (vec![put("a2", "6", 0)], false),                          // 8
+        (vec![delete("a", "b")], false),                           // 9
+        (vec![delete("c", "e")], false),                           // 10, which becomes the lease's end
     ];
     let mut history = KeyspaceHistory::default();
     let mut states = vec![model::State::new(); 2];
@@ -82,7 +83,7 @@ fn history() -> KeyspaceHistory {
         });
     }
     history.txns.pop();
-    history.leases.insert(LEASE, Lease { deadline_ns: 9 * SECOND, ..Lease::default() });
+    history.leases.insert(LEASE, Lease { deadline_ns: 10 * SECOND, ..Lease::default() });
     history.locks.push(("lock/1".into(), 6));
     history.listings.push(RangeResponse { header: header(1), ..RangeResponse::default() });
     history.streams = vec![watch(true, &revisions), watch(false, &revisions)];
@@ -113,8 +114,8 @@ fn correct_history_passes_with_every_check_in_use() {
         ("etcd_old_ranges", 1),
         ("etcd_reads", 1),
         ("etcd_restores", 1),
-        ("etcd_unknown_writes", 5),
-        ("etcd_watch_responses", 16),
+        ("etcd_unknown_writes", 6),
+        ("etcd_watch_responses", 18),
         ("etcd_writes", 2),
     ];
     assert_eq!(counts, expected.into());
@@ -137,17 +138,17 @@ fn model_gives_a_key_its_revisions_and_its_version() {
 #[test]
 fn unknown_deletions_that_fit_several_revisions_are_matched() {
     let mut history = history();
-    // The range now comes first, and fits revision 7 as well as revision 8.
-    history.txns[8].called_ns = 0;
-    history.txns.swap(7, 8);
+    // The range now comes first, and fits revision 7 as well as revision 9.
+    history.txns[9].called_ns = 0;
+    history.txns.swap(7, 9);
     check(&history, Excuses::default()).unwrap();
 }
 
 #[test]
 fn early_end_of_a_lease_needs_a_revocation_or_faulty_clocks() {
     let mut history = history();
-    lease(&mut history).deadline_ns = 10 * SECOND;
-    assert!(check(&history, Excuses::default()).unwrap_err().contains("revision 9"));
+    lease(&mut history).deadline_ns = 11 * SECOND;
+    assert!(check(&history, Excuses::default()).unwrap_err().contains("revision 10"));
     check(&history, Excuses { faulty_clocks: true, lost_writes: false }).unwrap();
     lease(&mut history).revoked_ns = Some(8 * SECOND);
     check(&history, Excuses::default()).unwrap();
@@ -169,11 +170,11 @@ fn each_anomaly_is_rejected() {
             "unknown write applied twice",
             |it| {
                 it.txns.remove(7);
-                it.txns[7].called_ns = 0;
+                it.txns[8].called_ns = 0;
             },
-            "revision 8, first seen",
+            "revision 9, first seen",
         ),
-        ("lease keeps a key", |it| drop(response(it, 0, 9).events.pop()), "revision 9, first seen"),
+        ("lease keeps a key", |it| drop(response(it, 0, 10).events.pop()), "revision 10, first seen"),
         ("lease missed early", |it| lease(it).missed_ns = Some(5 * SECOND), "ended early"),
         ("gap in the reference", |it| drop(it.streams[0].responses.remove(2)), "are missing"),
         ("gap", |it| drop(it.streams[1].responses.remove(2)), "events through revision 4"),
