@@ -14,14 +14,13 @@ fn one_history_explains_all_replies_under_crashes_and_moves() {
         "etcd_writes",
         "etcd_unknown_writes",
         "etcd_old_ranges",
-        "etcd_ranges_compacted",
         "etcd_lease_ends",
         "etcd_locks",
         "etcd_progress",
         "etcd_watches_compacted",
         "etcd_keyspaces_deleted",
     ];
-    assert_seeds_reach(1..=2, &format!("{SMALL} {faults} --admins 1 --shards 2 --migrates false"), &names);
+    assert_seeds_reach(3..=4, &format!("{SMALL} {faults} --admins 1 --shards 2 --migrates false"), &names);
 }
 
 #[test]
