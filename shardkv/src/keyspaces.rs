@@ -158,7 +158,8 @@ impl<'t> ShardWriteBatch<'_, 't> {
         let rows = self.keyspace_rows();
         // A keyspace of this name may have been lost, and its clients may remember its revisions.
         let first_revision = if is_raised_counter(self.state.counter) { self.state.counter } else { 1 };
-        let context = Context { time_ms: rows.time_ms, first_revision };
+        let context =
+            Context { time_ms: rows.time_ms, unix_time_ms: self.state.unix_time_ms(), first_revision };
         let (response, changes) = flotilla_keyspace::write(&rows, &op.key, &request, context)?;
         Ok(match response.encoded_len() {
             bytes if bytes > RESPONSE_BYTES_MAX => {

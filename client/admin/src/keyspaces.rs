@@ -167,7 +167,7 @@ impl Keyspaces {
     ) -> Result<Response, ClientError> {
         let random = [self.env.random.next_u64().max(1), self.env.random.next_u64()];
         let generation = random.into_iter().flat_map(u64::to_be_bytes).collect();
-        let create = CreateRequest { generation, quota_bytes, import_revision };
+        let create = CreateRequest { generation, quota_bytes, import_revision, replaces: None };
         self.write(name, Request { kind: Some(Kind::Create(create)), is_copy: false }).await
     }
 

@@ -26,13 +26,25 @@ pub(crate) fn create(
     context: Context,
 ) -> Result<(Response, Changes), Stop> {
     let generation = generation_of(&request.generation);
+    let raises_revision = request.replaces.is_some();
+    let mut import =
+        request.import_revision.map(|revision| Import { revision, raises_revision, ..Import::default() });
     if let Some(existing) = existing {
         if existing.generation == generation {
             return Ok(existing.respond(None));
         }
-        let is_replaceable = !existing.header.is_written || existing.header.import.is_some();
-        if !is_replaceable || request.import_revision.is_none() {
+        let is_named = request.replaces == Some(existing.describe().id);
+        let is_replaceable = is_named || !existing.header.is_written || existing.header.import.is_some();
+        let Some(import) = import.as_mut().filter(|_| is_replaceable) else {
             return Err(Reason::KeyspaceExists.into());
+        };
+        match existing.header.import {
+            // Clients still remember the keyspace that the interrupted import has replaced.
+            Some(interrupted) => {
+                import.raises_revision |= interrupted.raises_revision;
+                import.replaced_revision = interrupted.replaced_revision;
+            }
+            None => import.replaced_revision = existing.header.revision,
         }
     }
     let slot = slot_of_key(key);
@@ -50,7 +62,7 @@ pub(crate) fn create(
         revision,
         compacted: -1,
         quota_bytes: quota_or_default(request.quota_bytes),
-        import: request.import_revision.map(|revision| Import { revision, ..Import::default() }),
+        import,
         ..Header::default()
     };
     if revision > 1 {

@@ -15,6 +15,7 @@ use prost::Message;
 use crate::failure::{Stop, invalid};
 use crate::layout::{Import, LeaseRow, Position, Record, Version, lease_id};
 use crate::limits::LEASE_SECONDS_MIN;
+use crate::rows::Context;
 use crate::store::Store;
 
 /// The TTL of a lease that imported keys name, but whose own TTL has never been imported.
@@ -129,7 +130,11 @@ impl Store<'_> {
     }
 
     /// Starts one page of the leases, and opens the keyspace after the last one.
-    pub(crate) fn finish_import(&mut self, request: &FinishImportRequest) -> Result<(), Stop> {
+    pub(crate) fn finish_import(
+        &mut self,
+        request: &FinishImportRequest,
+        context: Context,
+    ) -> Result<(), Stop> {
         self.check_id(request.id)?;
         let Some(import) = self.header.import else { return Ok(()) };
         if self.header.revision != request.revision {
@@ -154,8 +159,10 @@ impl Store<'_> {
         }
         self.header.import = None;
         if request.raises_revision || import.raises_revision {
-            let time_ms = self.time_ms;
-            self.raise(|revision| raised_counter(revision, time_ms));
+            self.raise(|revision| {
+                let known = revision.max(import.replaced_revision.unsigned_abs());
+                raised_counter(known, context.unix_time_ms).max(context.first_revision)
+            });
         }
         Ok(())
     }

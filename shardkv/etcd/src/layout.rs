@@ -155,9 +155,13 @@ pub(crate) struct Import {
     /// The first lease, in the order of the rows, that may have no deadline yet.
     #[prost(int64, tag = "4")]
     pub(crate) next_lease: i64,
-    /// Whether a restore has rolled the keyspace back, perhaps from a time at which it served clients.
+    /// Whether clients may remember other revisions: the import has replaced their keyspace, or a restore has
+    /// rolled this one back.
     #[prost(bool, tag = "5")]
     pub(crate) raises_revision: bool,
+    /// The last revision of the keyspace that the import has replaced, or 0. A raised revision is above it.
+    #[prost(int64, tag = "6")]
+    pub(crate) replaced_revision: i64,
 }
 
 /// The place of a change in the history.

@@ -59,7 +59,7 @@ pub fn read(rows: &dyn Rows, key: &Bytes, request: &Request, time_ms: u64) -> Re
     if effect(request) != Effect::Reads {
         return invalid("the request may change the keyspace: send it as a write").into_response(None);
     }
-    Ok(write(rows, key, request, Context { time_ms, first_revision: 1 })?.0)
+    Ok(write(rows, key, request, Context { time_ms, unix_time_ms: 0, first_revision: 1 })?.0)
 }
 
 /// Runs any request on the keyspace with the header row `key`. A failure has no changes.
@@ -78,7 +78,7 @@ pub fn write(
         (Some(Kind::Create(create)), store) => admin::create(rows, key, store, create, context),
         (Some(Kind::Delete(delete)), Some(store)) => store.delete_keyspace(delete.id),
         (Some(kind), Some(mut store)) => {
-            let result = store.run(kind, request.is_copy)?;
+            let result = store.run(kind, request.is_copy, context)?;
             Ok(store.respond(result))
         }
         _ => Err(Reason::KeyspaceNotFound.into()),
@@ -144,7 +144,7 @@ pub fn describe(header: &[u8]) -> Option<Keyspace> {
 }
 
 impl Store<'_> {
-    fn run(&mut self, kind: &Kind, is_copy: bool) -> Result<Option<response::Kind>, Stop> {
+    fn run(&mut self, kind: &Kind, is_copy: bool, context: Context) -> Result<Option<response::Kind>, Stop> {
         use response::Kind as Reply;
 
         let is_open = match kind {
@@ -167,7 +167,7 @@ impl Store<'_> {
             Kind::Revoke(revoke) => self.revoke(revoke.id)?,
             Kind::SetQuota(quota) => self.header.quota_bytes = admin::quota_or_default(quota.quota_bytes),
             Kind::Import(import) => self.import(import)?,
-            Kind::FinishImport(finish) => self.finish_import(finish)?,
+            Kind::FinishImport(finish) => self.finish_import(finish, context)?,
             // `write` handles the last two.
             Kind::Describe(_) | Kind::Create(_) | Kind::Delete(_) => {}
         }

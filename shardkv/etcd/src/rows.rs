@@ -59,6 +59,8 @@ pub struct Changes {
 pub struct Context {
     /// The shard's replicated time.
     pub time_ms: u64,
+    /// The same time as Unix time, which is earlier after a clock reset. 0 if it is unknown.
+    pub unix_time_ms: u64,
     /// The revision of a new keyspace: 1, unless a restore or a recovery has raised the shard's counter.
     pub first_revision: u64,
 }

@@ -238,6 +238,9 @@ fn check_create(create: &CreateRequest) -> Result<(), Failure> {
     if create.generation.len() != GENERATION_BYTES || generation_of(&create.generation) == 0 {
         return Err(failure(Reason::Invalid, "the generation of a keyspace must be 16 random bytes"));
     }
+    if create.replaces.is_some() && create.import_revision.is_none() {
+        return Err(failure(Reason::Invalid, "only an import can replace a keyspace: set its revision"));
+    }
     if create.import_revision.is_some_and(|revision| !(1..=REVISION_MAX).contains(&revision)) {
         return Err(failure(
             Reason::Invalid,

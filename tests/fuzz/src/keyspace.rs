@@ -89,7 +89,7 @@ pub fn run(data: &[u8]) {
         let Ok(request) = Request::decode(frame) else { continue };
         let time_ms = seconds * 1000;
         let before = shard.describe(&key);
-        let context = Context { time_ms, first_revision: 1 };
+        let context = Context { time_ms, unix_time_ms: time_ms, first_revision: 1 };
         let (response, changes) =
             flotilla_keyspace::write(&shard, &key, &request, context).expect("valid rows");
         let has_failed = matches!(response.kind, Some(response::Kind::Failure(_)));

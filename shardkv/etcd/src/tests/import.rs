@@ -118,3 +118,36 @@ fn restore_during_an_import_raises_the_revision_at_its_end() {
     assert_eq!(shard.run(finish(11)).unwrap().keyspace, Some(state));
     assert_eq!((shard.events(12), shard.kvs_at(0)), (Err(Reason::Compacted), Ok(vec![kv("a", 11, 0)])));
 }
+
+#[test]
+fn import_that_replaces_a_keyspace_ends_above_its_revision_even_if_it_starts_again() {
+    const AHEAD_OF_THE_CLOCK: i64 = 1 << 55;
+    let replace = |id, import_revision| {
+        let generation = vec![3; 16].into();
+        Kind::Create(CreateRequest { generation, quota_bytes: 0, import_revision, replaces: Some(id) })
+    };
+    let mut shard = Shard::empty();
+    shard.run(create(2, None)).unwrap();
+    shard.raise(AHEAD_OF_THE_CLOCK.unsigned_abs());
+    shard.put("old", "");
+    assert_eq!(shard.run(replace(ID, Some(10))), Err(Reason::KeyspaceExists));
+    assert_eq!(shard.run(replace(2 * ID, None)), Err(Reason::Invalid));
+    shard.run(replace(2 * ID, Some(10))).unwrap();
+    shard.run(create(1, Some(20))).unwrap();
+    shard.run(listed(kv("new", 5, 0))).unwrap();
+    let state = shard.run(finish(20)).unwrap().keyspace.unwrap();
+    assert!(state.revision > AHEAD_OF_THE_CLOCK + 1 && state.compacted == state.revision);
+    assert_eq!(names(&shard.kvs_at(0).unwrap()), "new");
+}
+
+#[test]
+fn import_raises_the_revision_by_unix_time_and_at_least_to_the_counter_of_the_shard() {
+    let by_clock = flotilla_types::clock::raised_counter(10, START_MS);
+    for first_revision in [1, 2 * by_clock] {
+        let offset_ms = 86_400_000;
+        let mut shard = Shard { time_ms: START_MS + offset_ms, offset_ms, first_revision, ..importing() };
+        let request = FinishImportRequest { id: ID, revision: 10, raises_revision: true };
+        shard.run(Kind::FinishImport(request)).unwrap();
+        assert_eq!(shard.state().revision.unsigned_abs(), by_clock.max(first_revision));
+    }
+}

@@ -33,6 +33,8 @@ struct Shard {
     rows: BTreeMap<Bytes, Row>,
     key: Bytes,
     time_ms: u64,
+    /// By how much `time_ms` is ahead of Unix time.
+    offset_ms: u64,
     first_revision: u64,
     counter: u64,
     gets: Cell<usize>,
@@ -59,6 +61,7 @@ impl Shard {
             rows: BTreeMap::new(),
             key: keyspace_key(b"test"),
             time_ms: START_MS,
+            offset_ms: 0,
             first_revision: 1,
             counter: 0,
             gets: Cell::new(0),
@@ -91,7 +94,8 @@ impl Shard {
         if effect(request) == Effect::Reads {
             return crate::read(self, &self.key, request, self.time_ms).unwrap();
         }
-        let context = Context { time_ms: self.time_ms, first_revision: self.first_revision };
+        let unix_time_ms = self.time_ms - self.offset_ms;
+        let context = Context { time_ms: self.time_ms, unix_time_ms, first_revision: self.first_revision };
         let (response, changes) = crate::write(self, &self.key, request, context).unwrap();
         if matches!(response.kind, Some(response::Kind::Failure(_))) {
             assert_eq!(changes, Changes::default());
@@ -211,7 +215,8 @@ fn bytes(text: &str) -> Bytes {
 
 /// Returns a request for a keyspace whose generation has only the byte `generation`.
 fn create(generation: u8, import_revision: Option<i64>) -> Kind {
-    Kind::Create(CreateRequest { generation: vec![generation; 16].into(), quota_bytes: 0, import_revision })
+    let generation = vec![generation; 16].into();
+    Kind::Create(CreateRequest { generation, import_revision, ..CreateRequest::default() })
 }
 
 fn all() -> RangeRequest {
