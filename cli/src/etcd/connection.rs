@@ -41,7 +41,7 @@ pub struct SourceArgs {
     /// If the source is Flotilla and its caller an admin, the keyspace to read [default: the user's
     /// keyspace, or `default`]
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
-    from_keyspace: Option<String>,
+    pub from_keyspace: Option<String>,
     /// PEM file with the source's CA certificates. Setting it turns on TLS [default: those of the system]
     #[arg(long, value_name = "FILE")]
     from_ca_cert: Option<PathBuf>,
@@ -55,6 +55,17 @@ pub struct SourceArgs {
     /// variable FLOTILLA_FROM_PASSWORD [default: none]
     #[arg(long, value_name = "USER")]
     from_user: Option<String>,
+}
+
+impl SourceArgs {
+    /// Names the keyspace that these flags select, if the source is Flotilla.
+    pub fn describe_keyspace(&self) -> String {
+        match &self.from_keyspace {
+            Some(name) => format!("keyspace {name}"),
+            None if self.from_user.is_none() && self.from_cert.is_none() => "keyspace default".to_owned(),
+            None => "the user's keyspace (`default` if it has none)".to_owned(),
+        }
+    }
 }
 
 /// Makes calls to any endpoint of the source that answers.

@@ -15,9 +15,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use flotilla_admin::keyspaces::Keyspaces;
+use flotilla_etcd_messages::keyspace::Keyspace;
 use flotilla_etcd_messages::mvcc::Event;
 use flotilla_etcd_messages::mvcc::event::EventType;
+use flotilla_etcd_messages::rpc::StatusResponse;
 use flotilla_proto::format;
+use rustix::io::ioctl_fionread;
+use rustix::process::getpgrp;
+use rustix::termios::tcgetpgrp;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::signal::unix::{SignalKind, signal};
@@ -27,7 +32,7 @@ use super::connection::{Connector, SourceArgs};
 use super::source::{Page, Source};
 use super::target::{Target, ttl_by_id};
 use super::watch::{Compacted, Watch};
-use super::{parse_name, parse_quota, to_json};
+use super::{confirm_deletion, parse_new_name, parse_quota, to_json};
 use crate::progress::Progress;
 use crate::{GlobalArgs, connect, exit, output};
 
@@ -37,7 +42,8 @@ The command copies all keys and then follows the source's changes. Stop the sour
 the keyspace only if they are equal. Until then, the keyspace refuses its clients. Each lease starts again \
 with its full TTL. The history from before the copy, and the source's users, are not copied.
 
-The source is only read. An interrupted copy can be run again. A keyspace that has data is never overwritten.
+The source is only read. An interrupted copy can be run again. Only --replace overwrites a keyspace that \
+has been written. It deletes the old data when the copy starts, after checking that the source has keys.
 
 Examples:
   # Bring in a running etcd.
@@ -47,8 +53,7 @@ Examples:
   flotilla etcd copy old-1:7501,old-2:7501 shop --from-keyspace shop --yes
 
   # Return a tenant to the state that a restored cluster has, while its clients run.
-  flotilla etcd delete shop
-  flotilla etcd copy restored-1:7501 shop --from-keyspace shop --raise-revision --yes";
+  flotilla etcd copy restored-1:7501 shop --from-keyspace shop --replace --yes";
 
 /// The least time for which each side is retried, so that an election or a restart does not end a long copy.
 const RETRY_TIME_MIN: Duration = Duration::from_secs(60);
@@ -64,20 +69,20 @@ const QUOTA_BYTES_DEFAULT: u64 = 8 << 30;
 pub struct CopyArgs {
     #[command(flatten)]
     source: SourceArgs,
-    /// The keyspace to fill. If it exists, it must never have been written
-    #[arg(value_parser = parse_name)]
+    /// The keyspace to fill. If it exists, it must never have been written, unless you pass --replace
+    #[arg(value_parser = parse_new_name)]
     name: String,
     /// The keyspace's quota [default: its present one, the source's or 8GiB, but at least twice the source's
     /// size]
     #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
     quota: Option<u64>,
-    /// Finish without asking, because the source's clients have already stopped
+    /// Finish without asking, because the source's clients have already stopped. This also confirms --replace
     #[arg(long)]
     yes: bool,
-    /// At the end, raise the revision above any that clients have seen, so that they list again. Use this if
-    /// the source is an older state, such as a restored backup
+    /// Delete the keyspace's present data. Its clients may keep running: they are refused during the copy,
+    /// and then list again, because the revision is raised above any that they have seen
     #[arg(long)]
-    raise_revision: bool,
+    replace: bool,
 }
 
 /// A client has written to the source after the operator asked to finish.
@@ -104,20 +109,22 @@ pub async fn run(global: &GlobalArgs, args: &CopyArgs) -> Result<()> {
     let name = &args.name;
     let started = Instant::now();
     let connector = Connector::new(&args.source, global.timeout)?;
-    let mut requests = if args.yes { None } else { Some(listen_for_requests()?) };
+    let (sender, mut requests) = (!args.yes).then(listen_for_signals).transpose()?.unzip();
     let client = connect::for_admin_operations(global).await?;
     let existing = Keyspaces::of(&client).describe(name).await?;
     let retry_time = global.timeout.max(RETRY_TIME_MIN);
     let keyspaces = Keyspaces::of(&client).with_timeout(retry_time);
     let mut source = Source::connect(connector, retry_time).await?;
-    if existing.as_ref().is_some_and(|keyspace| keyspace.id == source.cluster_id) {
-        return Err(exit::usage_error(format!(
-            "the source is keyspace {name} itself, or was restored from a backup of it; check FROM, \
-             --from-keyspace and --endpoints. Only if FROM is another cluster, first run `flotilla etcd \
-             delete {name}`"
-        )));
-    }
     let status = source.status().await?;
+    Box::pin(check_source(args, &mut source, &status, &keyspaces, existing.as_ref())).await?;
+    let replaced = existing.as_ref().filter(|_| args.replace);
+    if let Some(keyspace) = replaced.filter(|_| !args.yes) {
+        confirm_deletion(keyspace)?;
+    }
+    let mut replaces = replaced.map(|keyspace| keyspace.id);
+    if let Some(sender) = sender {
+        tokio::spawn(read_requests(sender));
+    }
     let quotas = [existing.map_or(0, |it| it.quota_bytes), status.db_size_quota.max(0).unsigned_abs()];
     let quota = quotas.into_iter().find(|quota| *quota > 0).unwrap_or(QUOTA_BYTES_DEFAULT);
     let quota = args.quota.unwrap_or(quota.max(status.db_size_in_use.max(0).unsigned_abs() * 2));
@@ -126,18 +133,22 @@ pub async fn run(global: &GlobalArgs, args: &CopyArgs) -> Result<()> {
     let (copy, revision) = loop {
         starts += 1;
         let (revision, keys) = source.count().await?;
-        let target = Target::create(&keyspaces, name, quota, revision).await?;
+        let target = Target::create(&keyspaces, name, quota, revision, replaces).await?;
+        replaces = args.replace.then_some(target.state.id);
         let watch = Watch::new(&source, revision, false);
         let mut copy = Copy { source: source.clone(), watch, target, first_write: None };
-        match Box::pin(copy.run(keys, &mut requests, args.raise_revision)).await {
+        match Box::pin(copy.run(keys, &mut requests, args.replace)).await {
             Ok(revision) => break (copy, revision),
             Err(error) if error.is::<Compacted>() && starts < STARTS_MAX => {
                 output::stderr_line(format_args!("{error}; starting again"));
             }
             Err(error) => {
+                // After a deletion, the next keyspace would not know which revisions the clients have seen.
+                let or_delete =
+                    if args.replace { String::new() } else { format!(", or `flotilla etcd delete {name}`") };
                 let note = format!(
                     "The copy is unfinished, and keyspace {name} refuses clients while `flotilla etcd list` \
-                     shows it as copying. Run the copy again, or `flotilla etcd delete {name}`."
+                     shows it as copying. Run the same command again{or_delete}."
                 );
                 return Err(exit::with_note(&error, &note));
             }
@@ -164,22 +175,73 @@ pub async fn run(global: &GlobalArgs, args: &CopyArgs) -> Result<()> {
     ))
 }
 
-/// Returns a channel that gets a message for each SIGUSR1, and for each line `finish` on stdin.
-fn listen_for_requests() -> Result<mpsc::Receiver<()>> {
+/// Says which keyspace a Flotilla source serves. Fails if the source is the keyspace to fill, or is empty
+/// in a way that suggests a wrong choice. `existing` must have been read before this call.
+async fn check_source(
+    args: &CopyArgs,
+    source: &mut Source,
+    status: &StatusResponse,
+    keyspaces: &Keyspaces,
+    existing: Option<&Keyspace>,
+) -> Result<()> {
+    let name = &args.name;
+    let (revision, keys) = source.count().await?;
+    // A restored copy has the same id, but a raised revision. The keyspace itself returns a revision between
+    // those of an earlier and a later read.
+    if existing.is_some_and(|before| before.id == source.cluster_id && before.revision <= revision)
+        && keyspaces.describe(name).await?.is_none_or(|after| revision <= after.revision)
+    {
+        return Err(exit::usage_error(format!(
+            "the source is keyspace {name} itself; check FROM, --from-keyspace and --endpoints"
+        )));
+    }
+    // Flotilla's term is always 1, and etcd's first leader has term 2.
+    let is_flotilla = status.raft_term == 1;
+    if is_flotilla {
+        output::stderr_line(format_args!("reading {} of the source", args.source.describe_keyspace()));
+    }
+    // In a restored cluster, even a keyspace that has never been written has a high revision.
+    let may_be_unwritten = revision <= 1 || (is_flotilla && args.source.from_keyspace.is_none());
+    if keys == 0 && (args.replace || may_be_unwritten) {
+        return Err(exit::usage_error(format!(
+            "the source has no keys, so keyspace {name} was not changed; check FROM, and if it is a Flotilla \
+             cluster, name the keyspace to read with --from-keyspace"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns a channel that gets a message for each SIGUSR1.
+fn listen_for_signals() -> Result<(mpsc::Sender<()>, mpsc::Receiver<()>)> {
     let (sender, receiver) = mpsc::channel(1);
     let mut signals = signal(SignalKind::user_defined1()).context("cannot listen for signals")?;
     let signalled = sender.clone();
     tokio::spawn(async move { while signals.recv().await.is_some() && signalled.send(()).await.is_ok() {} });
-    tokio::spawn(async move {
-        let mut lines = BufReader::new(tokio::io::stdin()).lines();
-        while let Ok(Some(line)) = lines.next_line().await {
-            match line.trim() {
-                "finish" => drop(sender.try_send(())),
-                _ => output::stderr_line("type `finish` once the source's clients have stopped"),
-            }
+    Ok((sender, receiver))
+}
+
+/// Sends a message for each line `finish` on stdin.
+async fn read_requests(sender: mpsc::Sender<()>) {
+    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    loop {
+        while !may_read_stdin() {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-    });
-    Ok(receiver)
+        let Ok(Some(line)) = lines.next_line().await else { return };
+        match line.trim() {
+            "finish" => drop(sender.try_send(())),
+            _ => output::stderr_line("type `finish` once the source's clients have stopped"),
+        }
+    }
+}
+
+/// Returns whether a read of stdin is safe from SIGTTIN, which stops a background job that reads its
+/// terminal. A line must be waiting, because the job could move to the background during a blocked read.
+fn may_read_stdin() -> bool {
+    let stdin = std::io::stdin();
+    // This fails unless stdin is the controlling terminal.
+    let Ok(foreground) = tcgetpgrp(&stdin) else { return true };
+    foreground == getpgrp() && ioctl_fionread(&stdin) != Ok(0)
 }
 
 impl Copy {

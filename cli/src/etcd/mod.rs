@@ -11,7 +11,9 @@ use std::io::IsTerminal;
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use flotilla_admin::keyspaces::Keyspaces;
-use flotilla_client::ShardConfig;
+use flotilla_admin::users::{self, AccessReport};
+use flotilla_client::access::{Permission, ROOT};
+use flotilla_client::{Client, ShardConfig};
 use flotilla_etcd_messages::keyspace::failure::Reason;
 use flotilla_etcd_messages::keyspace::{Keyspace, Request, Response, SetQuotaRequest, request, response};
 use flotilla_proto::format;
@@ -46,7 +48,7 @@ enum EtcdCommand {
     /// Create an empty keyspace
     Create {
         /// The keyspace's name: up to 64 ASCII letters, digits and ._-{}. A {hashtag} chooses its shard
-        #[arg(value_parser = parse_name)]
+        #[arg(value_parser = parse_new_name)]
         name: String,
         /// The most space for its keys, their history and its leases [default: 8GiB]
         #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
@@ -81,6 +83,16 @@ pub fn parse_name(text: &str) -> Result<String, String> {
     check_keyspace_name(text).map(|()| text.to_owned())
 }
 
+/// Parses the name of a keyspace that is about to be created.
+fn parse_new_name(text: &str) -> Result<String, String> {
+    if text == ROOT {
+        return Err(
+            "this name is reserved, because the user root reaches `default`; choose another".to_owned()
+        );
+    }
+    parse_name(text)
+}
+
 fn parse_quota(text: &str) -> Result<u64, String> {
     let bytes = units::parse_size::<i64>(text)?.unsigned_abs();
     if bytes == 0 { Err("a quota must be above 0, such as 16GiB".to_owned()) } else { Ok(bytes) }
@@ -103,14 +115,20 @@ pub async fn run(global: &GlobalArgs, args: EtcdArgs) -> Result<()> {
     };
     match args.command {
         EtcdCommand::Create { name, quota } => {
-            report(&name, keyspaces.create(&name, quota.unwrap_or(0), None).await?, "was created with")
+            report(&name, keyspaces.create(&name, quota.unwrap_or(0), None).await?, "was created with")?;
+            Box::pin(report_grants(&client, &name)).await;
+            Ok(())
         }
         EtcdCommand::Quota { name, quota } => {
             let kind = Some(request::Kind::SetQuota(SetQuotaRequest { quota_bytes: quota }));
             report(&name, keyspaces.write(&name, Request { kind, is_copy: true }).await?, "now has")
         }
         EtcdCommand::List => list(global, &keyspaces.list().await?, &client.config()),
-        EtcdCommand::Delete { name, yes } => delete(global, &keyspaces, &name, yes).await,
+        EtcdCommand::Delete { name, yes } => {
+            delete(global, &keyspaces, &name, yes).await?;
+            Box::pin(report_grants(&client, &name)).await;
+            Ok(())
+        }
         EtcdCommand::Copy(_) => unreachable!("handled above"),
     }
 }
@@ -157,6 +175,28 @@ async fn delete(global: &GlobalArgs, keyspaces: &Keyspaces, name: &str, is_confi
     }
 }
 
+/// Names the users with a grant on `name`. A grant outlives its keyspace, and applies to the next one.
+async fn report_grants(client: &Client, name: &str) {
+    let Ok(AccessReport { rules, .. }) = users::access_rules(&client.admin()).await else {
+        return output::stderr_line(format_args!(
+            "warning: cannot check who may use a keyspace named {name}; see `flotilla role list`"
+        ));
+    };
+    for role in &rules.roles {
+        let holders = rules.users.iter().filter(|user| user.roles.contains(&role.name));
+        let holders = holders.map(|user| user.name.as_str()).collect::<Vec<_>>().join(", ");
+        for grant in role.grants.iter().filter(|grant| grant.keyspace == name && !holders.is_empty()) {
+            let flag =
+                if grant.permission() == Permission::ReadKeyspace { "--read-keyspace" } else { "--keyspace" };
+            output::stderr_line(format_args!(
+                "note: these users may use any keyspace named {name}: {holders}. To end that, run \
+                 `flotilla role revoke {} {flag} {name}`",
+                role.name
+            ));
+        }
+    }
+}
+
 fn confirm_deletion(keyspace: &Keyspace) -> Result<()> {
     let Keyspace { name, keys, .. } = keyspace;
     let loss = format!("keyspace {name} has {keys} keys, and its deletion cannot be undone");
@@ -178,8 +218,8 @@ fn accepted(name: &str, response: Response) -> Result<(Keyspace, Option<response
             format!("keyspace {name} does not exist; `flotilla etcd list` shows those that do")
         }
         Reason::KeyspaceExists => format!(
-            "keyspace {name} already exists, with {} keys at revision {}; choose another name, or first run \
-             `flotilla etcd delete {name}`",
+            "keyspace {name} already exists, with {} keys at revision {}; choose another name, or overwrite \
+             it with `flotilla etcd copy --replace`",
             keyspace.keys, keyspace.revision
         ),
         Reason::NoSpace => format!(

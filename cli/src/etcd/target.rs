@@ -8,8 +8,8 @@ use flotilla_admin::keyspaces::Keyspaces;
 use flotilla_etcd_messages::keyspace::failure::Reason;
 use flotilla_etcd_messages::keyspace::request::Kind;
 use flotilla_etcd_messages::keyspace::{
-    FinishImportRequest, ImportRequest, Keyspace, Lease, LeasesRequest, PageRequest, Request, Response,
-    response,
+    CreateRequest, FinishImportRequest, ImportRequest, Keyspace, Lease, LeasesRequest, PageRequest, Request,
+    Response, response,
 };
 use flotilla_etcd_messages::mvcc::KeyValue;
 use flotilla_etcd_messages::rpc::LeaseRevokeRequest;
@@ -34,9 +34,20 @@ pub struct Target {
 }
 
 impl Target {
-    /// Creates the keyspace at `revision`, in place of one that is importing or has never been written.
-    pub async fn create(keyspaces: &Keyspaces, name: &str, quota_bytes: u64, revision: i64) -> Result<Self> {
-        let state = accepted(name, keyspaces.create(name, quota_bytes, Some(revision)).await?)?.0;
+    /// Creates the keyspace at `revision`, in place of one that is importing, has never been written, or has
+    /// the id `replaces`.
+    pub async fn create(
+        keyspaces: &Keyspaces,
+        name: &str,
+        quota_bytes: u64,
+        revision: i64,
+        replaces: Option<u64>,
+    ) -> Result<Self> {
+        let random = [rand::random::<u64>().max(1), rand::random::<u64>()];
+        let generation = random.into_iter().flat_map(u64::to_be_bytes).collect();
+        let create = CreateRequest { generation, quota_bytes, import_revision: Some(revision), replaces };
+        let request = Request { kind: Some(Kind::Create(create)), is_copy: false };
+        let state = accepted(name, keyspaces.write(name, request).await?)?.0;
         Ok(Self { keyspaces: keyspaces.clone(), state, batch: ImportRequest::default(), batch_bytes: 0 })
     }
 

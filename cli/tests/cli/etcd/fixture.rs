@@ -32,7 +32,7 @@ pub fn free_address() -> SocketAddr {
 
 pub struct Cluster {
     node: Node,
-    endpoint: String,
+    pub endpoint: String,
     pub etcd_address: String,
     pub keyspaces: Keyspaces,
     _dir: tempfile::TempDir,

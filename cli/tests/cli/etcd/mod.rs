@@ -23,6 +23,8 @@ const MEBIBYTE: u64 = 1 << 20;
 fn bad_arguments_are_refused_before_connecting_and_passwords_are_not_echoed() {
     for (line, expected) in [
         ("create a/b", "not a valid keyspace name"),
+        ("create root", "name is reserved"),
+        ("copy 127.0.0.1:1 root", "name is reserved"),
         ("quota a 0", "must be above 0"),
         ("copy 127.0.0.1 a", "expected host:port"),
         ("copy http://root:secret@127.0.0.1:1 a", "FLOTILLA_FROM_PASSWORD"),
@@ -58,7 +60,21 @@ async fn keyspace_is_created_listed_and_deleted_only_with_confirmation() {
 
     cluster.assert_fails("delete shop", EXIT_USAGE, "pass --yes");
     assert_eq!(list()[1]["keys"], 1);
-    cluster.run("delete shop --yes");
+    let errors = |line: &str| {
+        let arguments: Vec<_> =
+            ["--endpoints", cluster.endpoint.as_str()].into_iter().chain(line.split(' ')).collect();
+        let result = run(&arguments);
+        assert_eq!(result.code, EXIT_SUCCESS, "{line}: {}", result.err);
+        result.err
+    };
+    errors("user add alice --keyspace shop --no-token");
+    let revoke = "role revoke keyspace.shop --keyspace shop";
+    for line in ["etcd delete shop --yes", "etcd create shop"] {
+        let note = errors(line);
+        assert!(note.contains("alice") && note.contains(revoke), "{line}: {note}");
+    }
+    errors(revoke);
+    assert!(!errors("etcd delete shop --yes").contains("alice"));
     assert_eq!(list().as_array().unwrap().len(), 1);
     cluster.stop().await;
 }
@@ -180,11 +196,41 @@ async fn copy_opens_only_an_equal_keyspace_and_can_be_repeated_until_then() {
     cluster.assert_fails(&format!("copy {from} copy --yes"), EXIT_FAILURE, "already exists, with 1 keys");
     assert_eq!(cluster.etcd("copy").list(0).await.unwrap(), (revision, kvs));
 
-    cluster.run(&format!("copy {from} raised --yes --raise-revision"));
+    cluster.run(&format!("copy {from} raised --yes --replace"));
     let (raised, kvs) = cluster.etcd("raised").list(0).await.unwrap();
     assert!(raised > 1 << 50, "{raised}");
     assert_eq!(kvs, source.list(0).await.unwrap().1);
     assert!(cluster.etcd("raised").list(revision + 1).await.unwrap_err().message().contains("compacted"));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_replaces_a_keyspace_only_with_confirmation_and_from_another_that_has_keys() {
+    let cluster = Cluster::start().await;
+    let from = &cluster.etcd_address;
+    for expected in ["reading keyspace default", "name the keyspace to read with --from-keyspace"] {
+        cluster.assert_fails(&format!("copy {from} shop --yes"), EXIT_USAGE, expected);
+    }
+    assert_eq!(cluster.keyspaces.describe("shop").await.unwrap(), None);
+
+    cluster.run("create earlier");
+    let (source, target) = (cluster.etcd("earlier"), cluster.etcd("default"));
+    target.put("present", "1", 0).await;
+    let before = target.list(0).await.unwrap();
+    let replace = format!("copy {from} default --replace --from-keyspace earlier");
+    source.put("gone", "1", 0).await;
+    source.delete("gone", "").await;
+    cluster.assert_fails(&format!("{replace} --yes"), EXIT_USAGE, "has no keys");
+    source.put("past", "1", 0).await;
+    cluster.assert_fails(&replace, EXIT_USAGE, "pass --yes");
+    cluster.assert_fails(&format!("copy {from} default --replace --yes"), EXIT_USAGE, "default itself");
+    let unreachable = format!("copy {CLOSED_ENDPOINT} default --replace --yes");
+    cluster.assert_fails(&unreachable, EXIT_UNREACHABLE, "cannot read the source");
+    assert_eq!(target.list(0).await.unwrap(), before);
+
+    cluster.run(&format!("{replace} --yes"));
+    assert_eq!(target.list(0).await.unwrap().1, source.list(0).await.unwrap().1);
+    assert!(target.list(before.0).await.unwrap_err().message().contains("compacted"));
     cluster.stop().await;
 }
 
