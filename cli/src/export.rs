@@ -14,8 +14,12 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use flotilla_admin::keyspaces::Keyspaces;
 use flotilla_client::export::{Export, Row};
+use flotilla_client::rpc::RpcClient;
 use flotilla_client::{Client, ClientError, Scan, ScanOptions, ScanRange, ScannedKey};
+use flotilla_env::net::ConnectionClass;
+use flotilla_proto::monitor_v1::GetKeyspacesRequest;
 use flotilla_types::keys::DATABASES;
+use futures::future::join_all;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
@@ -171,7 +175,9 @@ async fn copy(global: &GlobalArgs, args: &ExportArgs, out: &mut dyn Write, name:
     destination.write_line(HEADER)?;
     let client = connect::for_many_operations(global, 1).await?;
     let prefix = args.prefix.clone().map(data::argument_bytes).unwrap_or_default();
-    if prefix.is_empty() {
+    if prefix.is_empty()
+        && (global.credentials.tls.is_none() || Box::pin(sees_keyspaces(global, &client)).await)
+    {
         destination.totals.omitted_keyspaces = Box::pin(warn_of_keyspaces(&client)).await;
     }
     if args.stale {
@@ -193,6 +199,19 @@ async fn copy(global: &GlobalArgs, args: &ExportArgs, out: &mut dyn Write, name:
     }
     destination.write_line(TRAILER)?;
     Ok(destination.totals)
+}
+
+/// Returns whether any node shows this user an etcd keyspace. Unlike a request for the list of keyspaces,
+/// this logs no denial for an ordinary user.
+async fn sees_keyspaces(global: &GlobalArgs, client: &Client) -> bool {
+    let env = global.environment();
+    let timeout = client.timeout().min(KEYSPACE_LIST_TIMEOUT);
+    let calls = client.endpoints().into_iter().filter_map(|address| {
+        let node =
+            RpcClient::connect(&env, &address, ConnectionClass::Client, Some(client.cluster())).ok()?;
+        Some(tokio::time::timeout(timeout, node.call(GetKeyspacesRequest {})))
+    });
+    join_all(calls).await.into_iter().any(|reply| matches!(reply, Ok(Ok(report)) if !report.sizes.is_empty()))
 }
 
 /// Returns the names of the etcd keyspaces that have keys, and warns that the export omits them.
