@@ -345,6 +345,16 @@ nodes_with_old_keys() {
     done <<<"$running"
 }
 
+# The role monitor lets Prometheus see each etcd keyspace. If the operator has given it grants, it is left alone.
+grant_monitor() {
+    local role
+    role=$(flotilla role list --json | jq '.roles[] | select(.name == "monitor")')
+    [ -n "$role" ] || flotilla role add monitor
+    if [ -z "$role" ] || jq -e '.grants == [] and all(.users[]; . != "prometheus")' <<<"$role" >/dev/null; then
+        flotilla user grant prometheus monitor
+    fi
+}
+
 finish() {
     local revision outdated nodes node
     wait_until "Kubernetes has seen the change" is_observed
@@ -366,12 +376,7 @@ finish() {
         >/dev/null; then
         flotilla user add prometheus --no-token
     fi
-    # This role lets Prometheus see each etcd keyspace. One that exists may have grants of the operator's.
-    if [[ $USERS == *prometheus* ]] && ! flotilla role list --json | jq -e 'any(.roles[]; .name == "monitor")' \
-        >/dev/null; then
-        flotilla role add monitor
-        flotilla user grant prometheus monitor
-    fi
+    [[ $USERS != *prometheus* ]] || grant_monitor
 }
 
 command -v jq >/dev/null || fail "the image is older than this chart; set image.tag to a newer one"
