@@ -24,6 +24,9 @@ pub const TXN_DEPTH_MAX: usize = 32;
 pub const TXN_TOTAL_OPS_MAX: usize = 16 * 1024;
 /// The most rows that one transaction reads.
 pub const TXN_READ_ROWS_MAX: usize = 250_000;
+/// The most ranges of keys that one transaction reads, compares or deletes. Single keys do not count, and a
+/// large range counts once for each page.
+pub const TXN_SCANS_MAX: usize = 1024;
 /// The most bytes that one transaction reads.
 pub const TXN_READ_BYTES_MAX: usize = 32 * MIB;
 /// The most bytes of keys and values in the response to a transaction, which cannot be sent in pages.

@@ -25,6 +25,8 @@ struct Staged {
 pub(crate) struct Work {
     pub(crate) rows: usize,
     pub(crate) bytes: usize,
+    /// Each costs a seek, even if it finds no row.
+    pub(crate) scans: usize,
 }
 
 pub(crate) struct Store<'a> {
@@ -114,7 +116,7 @@ impl<'a> Store<'a> {
 
     fn count_read(&self, rows: usize, bytes: usize) {
         let work = self.work.get();
-        self.work.set(Work { rows: work.rows + rows, bytes: work.bytes + bytes });
+        self.work.set(Work { rows: work.rows + rows, bytes: work.bytes + bytes, ..work });
     }
 
     /// Returns a row. A staged one has no version yet.
@@ -138,6 +140,8 @@ impl<'a> Store<'a> {
         start: Vec<u8>,
         end: Vec<u8>,
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), EngineError>> + '_ {
+        let work = self.work.get();
+        self.work.set(Work { scans: work.scans + 1, ..work });
         let mut stored = self.rows.scan(&start, &end).peekable();
         let mut staged = self.staged.range(Bytes::from(start)..Bytes::from(end)).peekable();
         let merged = std::iter::from_fn(move || {

@@ -18,6 +18,7 @@ use crate::failure::{Stop, limit};
 use crate::layout::Version;
 use crate::limits::{
     DELETED_KEY_BYTES_MAX, DELETED_KEYS_MAX, TXN_READ_BYTES_MAX, TXN_READ_ROWS_MAX, TXN_RESPONSE_BYTES_MAX,
+    TXN_SCANS_MAX,
 };
 use crate::range::{RangeReader, header_at, kv_bytes};
 use crate::store::Store;
@@ -109,6 +110,12 @@ impl Store<'_> {
 
     fn check_work(&self) -> Result<(), Stop> {
         let work = self.work();
+        if work.scans > TXN_SCANS_MAX {
+            return Err(limit(format!(
+                "a transaction may read, compare or delete at most {TXN_SCANS_MAX} ranges of keys, including \
+                 those of nested transactions: split it, or name single keys"
+            )));
+        }
         if work.rows > TXN_READ_ROWS_MAX || work.bytes > TXN_READ_BYTES_MAX {
             return Err(limit(format!(
                 "a transaction or a deletion may read at most {TXN_READ_ROWS_MAX} rows and \
@@ -123,6 +130,7 @@ impl Store<'_> {
         let mut succeeded = true;
         for compare in &request.compare {
             succeeded = succeeded && self.holds(compare)?;
+            self.check_work()?;
         }
         let ops = if succeeded { &request.success } else { &request.failure };
         let mut nested = Vec::new();

@@ -1,5 +1,7 @@
 //! Requests at and beyond the limits.
 
+use flotilla_etcd_messages::rpc::Compare;
+
 use super::*;
 use crate::limits::*;
 
@@ -69,4 +71,22 @@ fn pages_end_after_bounded_work_even_if_they_are_empty() {
     );
     let count = Op::RequestRange(RangeRequest { count_only: true, ..all() });
     assert_eq!(shard.ops(vec![count; 16]), Err(Reason::Limit));
+}
+
+#[test]
+fn empty_ranges_count_towards_the_work_of_a_transaction() {
+    let mut shard = Shard::new();
+    let range = Op::RequestRange(all());
+    let compare = Compare { key: bytes("a"), range_end: bytes("b"), ..Compare::default() };
+    let flat = TxnRequest {
+        compare: vec![compare.clone(); TXN_OPS_MAX],
+        ..txn_of(vec![range.clone(); TXN_OPS_MAX])
+    };
+    assert!(shard.txn(flat).unwrap().succeeded);
+    let comparing = Op::RequestTxn(TxnRequest { compare: vec![compare; 50], ..TxnRequest::default() });
+    for op in [nested(vec![range; 50]), comparing] {
+        shard.scans.set(0);
+        assert_eq!(shard.ops(vec![op; 50]), Err(Reason::Limit));
+        assert_eq!(shard.scans.get(), TXN_SCANS_MAX + 1);
+    }
 }
