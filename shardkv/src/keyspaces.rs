@@ -17,13 +17,15 @@ use flotilla_etcd_messages::keyspace::request::Kind;
 use flotilla_etcd_messages::keyspace::{Request, Response};
 use flotilla_keyspace::{Budget, Change, Changes, Context, Effect, Row, Rows, Scan};
 use flotilla_types::clock::{is_raised_counter, raised_counter};
+use flotilla_types::cluster_version::THIRD;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::{
-    check_keyspace_name, generation_of, keyspace_key, keyspace_name, keyspaces_prefix,
+    GENERATION_BYTES, check_keyspace_name, garbage_key, generation_of, keyspace_key, keyspace_name,
+    keyspaces_prefix, pages_prefix,
 };
 use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::mutants::{self, Mutant};
-use flotilla_types::{EngineError, IndexedWriteBatch, Reader, ShardId};
+use flotilla_types::{EngineError, IndexedWriteBatch, Reader, ShardId, slot_of_key};
 use prost::Message;
 
 use crate::api::op::{self, KeyspaceOp};
@@ -39,6 +41,8 @@ use crate::write_batch::{ShardWriteBatch, read_data};
 
 /// The maximum size of the response to a write. A session stores it, as it does a transaction's results.
 const RESPONSE_BYTES_MAX: usize = TXN_BYTES_MAX;
+/// What a scan costs its log entry in bytes, besides its rows. Even one that finds nothing must seek.
+const SCAN_BYTES: usize = 8 * 1024;
 
 /// The data rows of one shard at one time.
 struct ShardRows<'a, 't> {
@@ -76,6 +80,7 @@ impl Rows for ShardRows<'_, '_> {
     }
 
     fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Scan<'a> {
+        self.charge(SCAN_BYTES);
         let [start, end] = [start, end].map(|key| self.prefix.key(KeySpace::Data, &[key]));
         Box::new(self.rows.scan(&start, &end).map(|stored| {
             let (key, value) = stored?;
@@ -243,7 +248,38 @@ impl<'t> ShardWriteBatch<'_, 't> {
         for key in self.header_keys()? {
             self.commit_keyspace(Changes { header: Some((key, None)), rows: Vec::new() })?;
         }
+        // A move copies a header after the other rows of its keyspace, so those may have none.
+        for garbage in self.garbage_keys_of_keyspaces()? {
+            self.put_garbage(&garbage, Bytes::new())?;
+        }
+        self.record_events(self.state.counter, Vec::new());
         Ok(())
+    }
+
+    /// Returns the key of the garbage row for each generation that has rows of a keyspace. It reads one row
+    /// of every generation, including those of collections.
+    fn garbage_keys_of_keyspaces(&self) -> Result<Vec<Bytes>, EngineError> {
+        let mut found = Vec::new();
+        if self.cluster_version < THIRD || self.state.keys == self.state.database_keys() {
+            return Ok(found);
+        }
+        // Both kinds of keys continue with a slot and a generation after `kind_bytes`.
+        let any_slot = slot_of_key(b"");
+        let (any_pages, any_garbage) = (pages_prefix(any_slot, 0), garbage_key(any_slot, 0));
+        let kind_bytes = any_pages.len() - size_of::<u16>() - GENERATION_BYTES;
+        let mut start = any_pages[..kind_bytes].to_vec();
+        let end = prefix_end(&start);
+        let rows = ShardRows { payer: None, ..self.keyspace_rows() };
+        while start < end {
+            let Some((key, _)) = rows.scan(&start, &end).next().transpose()? else { break };
+            let (pages, rest) = key.split_at(any_pages.len().min(key.len()));
+            // A keyspace's row has a letter here. A page has 0, because its number is below 2^56.
+            if rest.first().is_some_and(u8::is_ascii_lowercase) {
+                found.push(Bytes::from([&any_garbage[..kind_bytes], &pages[kind_bytes..]].concat()));
+            }
+            start = prefix_end(pages);
+        }
+        Ok(found)
     }
 
     fn header_keys(&self) -> Result<Vec<Bytes>, EngineError> {
@@ -251,6 +287,7 @@ impl<'t> ShardWriteBatch<'_, 't> {
             return Ok(Vec::new());
         }
         let start = keyspaces_prefix();
-        self.keyspace_rows().scan(&start, &prefix_end(&start)).map(|row| Ok(row?.0)).collect()
+        let rows = ShardRows { payer: None, ..self.keyspace_rows() };
+        rows.scan(&start, &prefix_end(&start)).map(|row| Ok(row?.0)).collect()
     }
 }

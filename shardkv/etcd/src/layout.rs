@@ -35,7 +35,7 @@ pub(crate) const LEASE_BYTES: u64 = 256;
 /// The base 2 logarithm of the factor by which each of [`Version::skips`] reaches further back.
 const SKIP_BITS: u32 = 5;
 
-/// The byte after `P`.
+/// The byte after `P`. It is a lowercase letter, by which a recovery tells these rows from pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(crate) enum Tag {

@@ -224,6 +224,8 @@ impl Shard {
     /// Asserts that the revisions up to `issued` are compacted, and that the next write has a later one.
     fn assert_raised_above(&mut self, issued: i64) {
         assert_eq!(failure(&self.read(events_from(issued))), Some(Reason::Compacted));
+        // A recovery expires the sessions up to its own time.
+        self.pass(1);
         assert!(self.call(put("new", "", 0)).keyspace.expect("it exists").revision > issued + 1_000_000);
     }
 }
@@ -536,6 +538,34 @@ fn recovery_never_serves_the_keyspace_of_a_partial_copy() {
     assert_eq!(shard.keyspace(), None);
     shard.expire_after(LEASE_MS);
     invariants::check_pages(&shard.serving().leader);
+}
+
+#[test]
+fn recovery_frees_the_rows_of_a_partial_copy_whose_header_has_not_arrived() {
+    let mut shard = tenant();
+    (0..4).for_each(|key| drop(shard.call(put(&key.to_string(), "", 0))));
+    shard.begin_copy();
+    let has_copied = |shard: &Shard, part: &[u8]| {
+        let rows = invariants::rows(&shard.cluster.groups[1].leader, b"", b"");
+        rows.iter().any(|(key, _)| key.windows(part.len()).any(|window| window == part))
+    };
+    while !has_copied(&shard, &[1; 16]) {
+        shard.step();
+    }
+    assert!(!has_copied(&shard, &header()));
+    shard.recover(2, vec![0], Vec::new());
+    (0..8).for_each(|_| shard.expire_after(LEASE_MS));
+    assert_eq!((hidden_rows(&shard.serving().leader), shard.keyspace()), (0, None));
+}
+
+#[test]
+fn refusal_of_a_restore_names_the_keyspace_that_a_read_creates() {
+    let mut shard = Shard::at_version(KvLimits::default(), THIRD);
+    let reason = |shard: &mut Shard| shard.serving().leader.kv.not_empty_reason().expect("it is not empty");
+    shard.call(create(1));
+    assert!(reason(&mut shard).contains("etcd port"));
+    shard.run(cluster::put(b"native", b"v", 0));
+    assert!(!reason(&mut shard).contains("etcd port"));
 }
 
 fn any_call() -> impl Strategy<Value = Call> {
