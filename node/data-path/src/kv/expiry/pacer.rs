@@ -5,12 +5,13 @@
 //!
 //! - The node's base rate, which all shards share in order of arrival. It clears a backlog, such as a million
 //!   keys that expire together, slowly enough that clients do not notice. The next permit waits for the
-//!   commit of the last one, so commands cannot pile up on a slow host.
+//!   commit of the last one, so commands cannot pile up on a slow host. Only one shard with a backlog is in
+//!   the queue at a time, so a lease that has just become due does not wait for all of them.
 //! - The shard's own rate, which is twice the rate at which clients are writing keys with a TTL to it. Expiry
 //!   therefore keeps up with any sustained load, at a cost proportional to that load. Every change of an etcd
 //!   keyspace counts as such a key, because its history is purged in the same way.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,6 +57,10 @@ pub struct ExpiryPacer {
     base: watch::Sender<Option<Instant>>,
     /// The queue for that permit.
     base_queue: Arc<tokio::sync::Mutex<()>>,
+    /// The shards that have had a permit, and have not been seen without due work since.
+    backlogged: Arc<Mutex<BTreeSet<ShardId>>>,
+    /// The queue in which those shards wait to enter `base_queue`.
+    backlog_queue: Arc<tokio::sync::Mutex<()>>,
     /// The shard that has had a permit at the base rate, and has not proposed its command yet.
     base_holder: Arc<Mutex<Option<ShardId>>>,
     /// At most one entry for each shard of the cluster.
@@ -112,6 +117,7 @@ impl ExpiryPacer {
         let now_ms = group.command_timestamp().await;
         raft_state.mark_unchanged();
         if let Some(wait_ms) = group.machine().next_expiry_in_ms(shard, now_ms) {
+            self.on_caught_up(shard);
             let _ = timeout(Duration::from_millis(wait_ms).min(EXPIRY_SLEEP_MAX), raft_state.changed()).await;
         }
         let due = |now_ms| group.machine().resolve(&Action::Expire { shard }, Outcome::Now(now_ms));
@@ -136,13 +142,20 @@ impl ExpiryPacer {
         Some(BaseCommit { base: self.base.clone(), started: Instant::now() })
     }
 
+    /// Reports that the shard has no due work, so that its next permit need not wait for the backlogs.
+    fn on_caught_up(&self, shard: ShardId) {
+        self.backlogged.lock().remove(&shard);
+    }
+
     /// Waits for the shard's permit, and returns how many commands it may commit, which is at least one.
     async fn permit(&self, shard: ShardId) -> usize {
         let own_permit = self.shards.lock().get(&shard).map(|pace| {
             let seconds = 1.0 / (CATCH_UP_FACTOR * pace.rate_at(Instant::now()));
             pace.last_permit + Duration::from_secs_f64(seconds.min(OWN_WAIT_SECONDS_MAX))
         });
+        let has_backlog = self.backlogged.lock().contains(&shard);
         let base_permit = async {
+            let _turn = if has_backlog { Some(self.backlog_queue.lock().await) } else { None };
             let _first = self.base_queue.lock().await;
             let mut next = self.base.subscribe();
             loop {
@@ -158,6 +171,7 @@ impl ExpiryPacer {
             Some(at) => drop(timeout_at(at, base_permit).await),
             None => base_permit.await,
         }
+        self.backlogged.lock().insert(shard);
         let mut shards = self.shards.lock();
         let now = Instant::now();
         let Some(pace) = shards.get_mut(&shard) else { return 1 };
@@ -244,6 +258,23 @@ mod tests {
     async fn backlog_is_removed_at_the_base_rate_of_the_whole_node() {
         let (first, others) = removal_rates(&ExpiryPacer::default(), 10_000, 0).await;
         assert!(first > 0 && (4500..5500).contains(&(first + others)), "{first} and {others} keys/s");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shard_that_has_caught_up_does_not_wait_for_all_backlogs() {
+        let pacer = ExpiryPacer::default();
+        let quiet = ShardId(64);
+        let expire_leases = async {
+            sleep(Duration::from_secs(5)).await;
+            for _ in 0..5 {
+                pacer.on_caught_up(quiet);
+                assert!(timeout(3 * BASE_INTERVAL, pacer.permit(quiet)).await.is_ok());
+                drop(pacer.on_proposed(quiet));
+                sleep(Duration::from_millis(500)).await;
+            }
+        };
+        let ((first, others), ()) = tokio::join!(removal_rates(&pacer, 0, 0), expire_leases);
+        assert!((4500..5500).contains(&(first + others)), "{first} and {others} keys/s");
     }
 
     #[tokio::test(start_paused = true)]
