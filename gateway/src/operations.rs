@@ -212,8 +212,8 @@ impl Gateway {
         Ok(())
     }
 
-    /// Like [`Self::execute`], but leaves the limits of a transaction as they are. `expected` is the size of a
-    /// reply that `op` does not reveal.
+    /// Like [`Self::execute`], but leaves the limits of a transaction as they are. `expected` is the size of
+    /// a reply that `op` does not reveal.
     pub(crate) async fn send(
         &self,
         call: &Call,

@@ -1,7 +1,7 @@
 //! The sizes and the traffic of etcd keyspaces, for `/metrics` and `GetKeyspaces`.
 //!
-//! A node reads the sizes from the local replicas of the groups that it leads. A report therefore waits for no
-//! other node, and each keyspace has one reporter. Traffic is counted by the gateway that serves it.
+//! A node reads the sizes from the local replicas of the groups that it leads. A report therefore waits for
+//! no other node, and each keyspace has one reporter. Traffic is counted by the gateway that serves it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -140,7 +140,7 @@ impl EtcdServer {
         requests.map(start).buffered(KEEP_ALIVES_MAX).boxed()
     }
 
-    /// Extends the lease's row as a native lock's, so that a freeze defers the extension and does not refuse it.
+    /// Extends the lease's row as a native lock's, so that a freeze defers the extension, not refuses it.
     async fn keep_alive(&self, tenant: &Tenant, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         tenant.check_write()?;
         loop {

@@ -91,7 +91,7 @@ pub struct ChaosArgs {
     /// EVAL. Further clients run job queues and pub/sub
     #[arg(long)]
     redis: bool,
-    /// Also run etcd clients: transactions, compactions, leases, locks and watches on one keyspace after another
+    /// Also run etcd clients: transactions, compactions, leases, locks and watches
     #[arg(long)]
     etcd: bool,
     /// Continuously run cloud migrations to this S3 bucket, and cancel some of them. The server and keys are

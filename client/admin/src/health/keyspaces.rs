@@ -91,7 +91,7 @@ impl KeyspaceReport {
     /// Combines the responses of all nodes.
     pub fn combine(responses: &[GetKeyspacesResponse]) -> Self {
         let mut sizes: Vec<_> = responses.iter().flat_map(|response| &response.sizes).collect();
-        // During a leader change or a move, two nodes may report a keyspace. The newer report replaces the other.
+        // During a leader change or a move, two nodes may report a keyspace. The newer report wins.
         sizes.sort_by_key(|size| size.revision);
         let mut by_name: BTreeMap<&str, KeyspaceUsage> =
             sizes.into_iter().map(|size| (&size.name[..], KeyspaceUsage::from(size))).collect();

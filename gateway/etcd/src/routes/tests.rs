@@ -72,7 +72,7 @@ impl TestPort {
 
     fn request(&self, path: &str, headers: &[(&str, &str)], body: Body) -> Request {
         let mut builder = http::Request::post(path).extension(self.quota.connect());
-        if !path.starts_with("/v3") && path.contains('.') {
+        if !path.starts_with("/v3/") && path.contains('.') {
             builder = builder.version(Version::HTTP_2).header("content-type", "application/grpc");
         }
         headers.iter().fold(builder, |it, (name, value)| it.header(*name, *value)).body(body).unwrap()

@@ -40,7 +40,7 @@ const PRODUCT: &[(&str, &str)] = &[
     (
         "node-data",
         "types resources env proto server client raft-store shardkv shardctrler cloud-migration reserver \
-         node-base",
+         etcd-messages node-base",
     ),
     ("backup-rows", "types proto raft-store shardkv cloud-migration dump node-data"),
     (
