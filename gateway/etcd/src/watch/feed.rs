@@ -39,7 +39,11 @@ type Waiter = oneshot::Sender<Result<(), End>>;
 
 /// The feeds of a node.
 #[derive(Default)]
-pub(crate) struct Feeds(Mutex<Names>);
+pub(crate) struct Feeds {
+    names: Mutex<Names>,
+    /// Held by the one read whose incomplete revision does not count against its connection.
+    pub(super) uncounted_read: Arc<tokio::sync::Mutex<()>>,
+}
 
 #[derive(Default)]
 struct Names {
@@ -67,7 +71,7 @@ pub(super) struct Subscription {
 impl Feeds {
     /// Adds a stream to the feed of the tenant's keyspace, and starts that feed if there is none.
     pub(super) fn subscribe(&self, server: &EtcdServer, tenant: &Tenant) -> Subscription {
-        let Names { feeds, lineages } = &mut *self.0.lock();
+        let Names { feeds, lineages } = &mut *self.names.lock();
         let feed = feeds.entry(tenant.name.clone()).or_insert_with(|| {
             let feed = Arc::<Feed>::default();
             feed.table.lock().lineage = lineages.remove(&tenant.name).unwrap_or_default();
@@ -89,7 +93,7 @@ impl Feeds {
         if !feed.table.lock().streams.is_empty() {
             return false;
         }
-        let mut names = self.0.lock();
+        let mut names = self.names.lock();
         let table = feed.table.lock();
         if table.streams.is_empty() {
             names.feeds.remove(name);

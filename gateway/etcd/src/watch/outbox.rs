@@ -31,9 +31,9 @@ pub(super) const FRAGMENT_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The events of one read, in whole revisions.
 pub(super) struct Batch {
     pub events: Vec<Event>,
-    /// It has the keyspace's revision at the time of the read.
+    /// In a session's batch, it has the last revision that the read covers.
     header: ResponseHeader,
-    /// Whether the feed has read it. A session's read counts against the connection by itself.
+    /// Whether the feed has read it.
     is_shared: bool,
     bytes: usize,
     counters: Arc<Counters>,
@@ -186,19 +186,18 @@ impl Outbox {
     }
 
     pub fn reply(&mut self, reply: WatchResponse) {
-        self.push(Item::Reply(reply), 0, false);
+        self.push(Item::Reply(reply), 0);
     }
 
     pub fn deliver(&mut self, delivery: Delivery) {
         let bytes = if self.ends_with(&delivery.batch) { 0 } else { delivery.batch.bytes };
-        let is_shared = delivery.batch.is_shared;
-        self.push(Item::Events(delivery), bytes, is_shared);
+        self.push(Item::Events(delivery), bytes);
     }
 
-    fn push(&mut self, item: Item, batch_bytes: usize, charges_batch: bool) {
+    fn push(&mut self, item: Item, batch_bytes: usize) {
         self.queued.items.push_back(item);
         self.bytes += size_of::<Item>() + batch_bytes;
-        self.uncharged_bytes += size_of::<Item>() + if charges_batch { batch_bytes } else { 0 };
+        self.uncharged_bytes += size_of::<Item>() + batch_bytes;
         if self.uncharged_bytes >= CHARGE_BYTES_MIN {
             self.queued.memory.extend(self.quota.acquire_memory(std::mem::take(&mut self.uncharged_bytes)));
         }

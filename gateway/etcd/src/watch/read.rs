@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotilla_etcd_messages::keyspace::failure::Reason as Failed;
 use flotilla_etcd_messages::keyspace::{
     Empty, EventsRequest, Keyspace, Position, Request, Response, request, response,
@@ -19,6 +20,9 @@ use crate::tenant::Tenant;
 
 /// The size of a page after one that was full.
 const LARGE_READ_BYTES: u32 = 1024 * 1024;
+/// The part of a revision that always counts against the connection while the rest is read. Beyond it, the
+/// read would wait for memory that it holds itself, so one read of a node at a time is not counted.
+const COUNTED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// A read gives up after three attempts. One timeout would not do, because the node itself may have paused.
 const ATTEMPTS_MAX: usize = 3;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -53,6 +57,15 @@ pub(super) fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
+/// Copies the keys and values of `events`. As slices, they would keep their page in the reader's quota for as
+/// long as any outbox has them.
+pub(super) fn detach(events: &mut [Event]) {
+    for kv in events.iter_mut().flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv)) {
+        kv.key = Bytes::copy_from_slice(&kv.key);
+        kv.value = Bytes::copy_from_slice(&kv.value);
+    }
+}
+
 pub(super) struct Reader {
     pub server: EtcdServer,
     pub tenant: Tenant,
@@ -77,6 +90,8 @@ impl Reader {
         let mut events = Vec::new();
         let mut bytes = 0;
         let mut id = None;
+        let mut memory = Vec::new();
+        let mut uncounted = None;
         loop {
             let request = EventsRequest {
                 from: Some(position),
@@ -86,7 +101,7 @@ impl Reader {
                 bytes_max: self.page_bytes,
             };
             let response = self.send(request::Kind::Events(request)).await?;
-            let (keyspace, page) = match (failure(&response), response.keyspace.clone()) {
+            let (keyspace, mut page) = match (failure(&response), response.keyspace.clone()) {
                 (Some(Failed::KeyspaceNotFound | Failed::Importing), _) => return Ok(None),
                 (Some(Failed::Compacted), Some(keyspace)) => return Ok(Some((keyspace, History::Compacted))),
                 _ => match succeeded(&self.tenant, response).map_err(End::Failed)? {
@@ -100,7 +115,9 @@ impl Reader {
                 return Ok(None);
             }
             position = page.next.ok_or_else(|| End::Failed(error::malformed_response()))?;
-            bytes += bytes_of(&page.events);
+            detach(&mut page.events);
+            let added_bytes = bytes_of(&page.events);
+            bytes += added_bytes;
             let is_large = bytes > SMALL_READ_BYTES_MAX as usize;
             self.page_bytes = if is_large { LARGE_READ_BYTES } else { SMALL_READ_BYTES_MAX };
             events.extend(page.events);
@@ -111,6 +128,14 @@ impl Reader {
             }
             if bytes > self.revision_bytes_max {
                 return Ok(Some((keyspace, History::TooLarge(position.revision))));
+            }
+            if bytes > COUNTED_BYTES_MAX && uncounted.is_none() {
+                uncounted = self.server.feeds().uncounted_read.clone().try_lock_owned().ok();
+            }
+            if uncounted.is_some() {
+                memory.clear();
+            } else {
+                memory.extend(self.tenant.call.quota.acquire_memory(added_bytes));
             }
         }
     }

@@ -407,7 +407,8 @@ impl Table {
         if let History::Events { mut events, next } = history {
             let compacted = events.iter_mut().take_while(|event| revision_of(event) <= keyspace.compacted);
             compacted.for_each(|event| event.prev_kv = None);
-            let header = ResponseHeader { revision: keyspace.revision, ..self.header };
+            // Some clients resume after the header's revision, so it must not exceed what the page covers.
+            let header = ResponseHeader { revision: keyspace.revision.min(next - 1), ..self.header };
             self.advance(stream_id, plan, &Batch::new(events, header, false, self.counters.clone()), next);
         }
         self.answer_progress();

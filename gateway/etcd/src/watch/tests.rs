@@ -16,7 +16,7 @@ use proptest::prelude::*;
 use prost::Message;
 
 use super::outbox::{FRAGMENT_BYTES_MAX, OUTBOX_BYTES_MAX};
-use super::read::{History, revision_of};
+use super::read::{History, detach, revision_of};
 use super::table::{StreamId, Table};
 use super::watcher::Scope;
 
@@ -165,6 +165,39 @@ fn synced_watcher_gets_a_response_for_each_revision_and_a_late_one_gets_them_tog
     world.create(stream, &watch("a", "c", 1));
     world.catch_up(stream, ALL);
     assert_eq!(world.lines(stream), ["0@1 created", "0@2 a2 b2", "0@4 b4", "1@5 created", "1@5 a2 b2 b4"]);
+}
+
+#[test]
+fn page_of_a_late_watcher_has_the_last_revision_that_it_covers() {
+    let (mut world, stream) = World::new();
+    ["a", "b", "a", "b"].into_iter().for_each(|keys| world.put(keys));
+    world.create(stream, &watch("a", "", 2));
+    world.catch_up(stream, 2);
+    world.catch_up(stream, 2);
+    assert_eq!(world.lines(stream), ["0@5 created", "0@3 a2", "0@5 a4"]);
+}
+
+#[test]
+fn detached_events_release_their_page() {
+    let page = Bytes::from(b"keyvalue".to_vec());
+    let kv = KeyValue { key: page.slice(..3), value: page.slice(3..), ..KeyValue::default() };
+    let mut events = [Event { kv: Some(kv.clone()), prev_kv: Some(kv), ..Event::default() }];
+    let encoded = events[0].encode_to_vec();
+    assert!(!page.is_unique());
+    detach(&mut events);
+    assert!(page.is_unique());
+    assert_eq!(events[0].encode_to_vec(), encoded);
+}
+
+#[test]
+fn events_of_a_late_watcher_count_against_its_connection_until_they_are_taken() {
+    let (mut world, stream) = World::new();
+    world.write(&"a".repeat(50), EventType::Put, VALUE.len());
+    world.create(stream, &watch("a", "", 2));
+    world.catch_up(stream, ALL);
+    assert!(!world.quota.has_memory(0));
+    world.take(stream);
+    assert!(world.quota.has_memory(0));
 }
 
 #[test]
