@@ -44,7 +44,7 @@ impl EtcdServer {
         tenant: &Tenant,
         request: RangeRequest,
     ) -> Result<RangeResponse, Status> {
-        let mut memory = ListMemory::new(&self.gateway().env().memory, &tenant.call);
+        let mut memory = ListMemory::new(&self.gateway().env().memory, &tenant.call, tenant.is_json);
         for _ in 0..=RESTARTS_MAX {
             if let Some(mut response) = self.read_range(tenant, &request, &mut memory).await? {
                 if let Some(last) = response.kvs.last_mut() {

@@ -15,31 +15,45 @@ use crate::error;
 
 /// A range is in memory twice while it is sent: as a message, and encoded.
 const COPIES: usize = 2;
+/// JSON adds the text, in which base64 takes a third more than the bytes.
+const JSON_COPIES: usize = 4;
 
 /// The memory of one range.
 pub(crate) struct ListMemory<'a> {
     pool: &'a Resource,
     call: &'a Call,
+    copies: usize,
     permits: Vec<Permit>,
     /// The amount of `permits`.
     held: usize,
+    /// The part of `held` that the range takes.
+    needed: usize,
     /// The amount that the pool has refused, or 0.
     wanted: usize,
 }
 
 impl<'a> ListMemory<'a> {
-    pub fn new(budget: &'a MemoryBudget, call: &'a Call) -> Self {
-        Self { pool: budget.pool(Share::Scripts), call, permits: Vec::new(), held: 0, wanted: 0 }
+    pub fn new(budget: &'a MemoryBudget, call: &'a Call, is_json: bool) -> Self {
+        let copies = if is_json { JSON_COPIES } else { COPIES };
+        Self {
+            pool: budget.pool(Share::Scripts),
+            call,
+            copies,
+            permits: Vec::new(),
+            held: 0,
+            needed: 0,
+            wanted: 0,
+        }
     }
 
     /// Takes the memory for a range of `bytes`. If it returns false, drop the range and [`Self::restart`].
     /// Fails if the range exceeds the limit.
     pub fn grow_to(&mut self, bytes: usize) -> Result<bool, Status> {
-        let needed = bytes * COPIES;
+        let needed = bytes * self.copies;
         if needed > self.pool.capacity() {
             let message = format!(
                 "the range exceeds this node's limit of {} MiB for one response: read it in parts, with a limit",
-                (self.pool.capacity() / COPIES) >> 20
+                (self.pool.capacity() / self.copies) >> 20
             );
             return Err(error::refused(Code::InvalidArgument, message));
         }
@@ -51,13 +65,17 @@ impl<'a> ListMemory<'a> {
             self.permits.push(permit);
             self.held = needed;
         }
+        self.needed = needed;
         Ok(true)
     }
 
-    /// Releases the memory. If the pool was full, it waits for more than the range has needed so far.
+    /// Releases the memory. If the pool was full, it waits for four times what the range has needed so
+    /// far, but for more than half of the pool only if the range has needed that.
     pub async fn restart(&mut self) -> Result<(), Status> {
         self.permits.clear();
-        self.held = (std::mem::take(&mut self.wanted) * 4).min(self.pool.capacity());
+        self.needed = 0;
+        let wanted = std::mem::take(&mut self.wanted);
+        self.held = (wanted * 4).min(self.pool.capacity() / 2).max(wanted);
         if self.held > 0 {
             let permit = self.pool.acquire(self.call.caller.account(), self.held);
             let message = "the node has no memory for another large range: read fewer at a time, and retry";
@@ -67,8 +85,8 @@ impl<'a> ListMemory<'a> {
         Ok(())
     }
 
-    /// Keeps the memory until `field` of the response is dropped.
-    pub fn attach(self, field: &mut Bytes) {
+    /// Keeps the memory that the range takes until `field` of the response is dropped.
+    pub fn attach(mut self, field: &mut Bytes) {
         struct Counted {
             field: Bytes,
             _permits: Vec<Permit>,
@@ -77,6 +95,10 @@ impl<'a> ListMemory<'a> {
             fn as_ref(&self) -> &[u8] {
                 &self.field
             }
+        }
+        if self.needed < self.held {
+            // A permit cannot shrink. The new one comes first, so that no one else takes its amount.
+            self.permits = vec![self.pool.force_acquire(self.call.caller.account(), self.needed)];
         }
         if !self.permits.is_empty() {
             *field = Bytes::from_owner(Counted { field: std::mem::take(field), _permits: self.permits });
@@ -100,7 +122,7 @@ mod tests {
         let used = || budget.pool(Share::Scripts).used();
         let quota = ClientQuota::standalone();
         let call = Call { caller: Caller::unrestricted(), quota, deadline: None, holder: None };
-        let [mut first, mut second] = [(); 2].map(|()| ListMemory::new(&budget, &call));
+        let [mut first, mut second] = [(); 2].map(|()| ListMemory::new(&budget, &call, false));
         assert_eq!((first.grow_to(200 * MIB).ok(), second.grow_to(50 * MIB).ok()), (Some(true), Some(true)));
         assert_eq!(second.grow_to(60 * MIB).ok(), Some(false));
         let mut field = Bytes::from_static(b"key");
@@ -114,6 +136,24 @@ mod tests {
         let refusal = second.grow_to(256 * MIB + 1).expect_err("the limit");
         assert!(refusal.message().contains("256 MiB"), "{refusal}");
         drop(second);
+        assert_eq!(used(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn restarted_range_reserves_half_of_the_pool_and_its_response_keeps_only_what_it_takes() {
+        let budget = MemoryBudget::default();
+        let used = || budget.pool(Share::Scripts).used();
+        let quota = ClientQuota::standalone();
+        let call = Call { caller: Caller::unrestricted(), quota, deadline: None, holder: None };
+        let [mut other, mut json] = [false, true].map(|is_json| ListMemory::new(&budget, &call, is_json));
+        assert_eq!((other.grow_to(200 * MIB).ok(), json.grow_to(40 * MIB).ok()), (Some(true), Some(false)));
+        drop(other);
+        json.restart().await.expect("the memory is free");
+        assert_eq!((used(), json.grow_to(41 * MIB).ok()), (256 * MIB, Some(true)));
+        let mut field = Bytes::from_static(b"key");
+        json.attach(&mut field);
+        assert_eq!(used(), 4 * 41 * MIB);
+        drop(field);
         assert_eq!(used(), 0);
     }
 }

@@ -21,13 +21,22 @@ pub(crate) struct Tenant {
     pub may_write: bool,
     /// Whether the client wants its streams to end while the keyspace has no leader.
     pub requires_leader: bool,
+    /// Whether this is a unary call whose response is sent as JSON.
+    pub is_json: bool,
 }
 
 impl Tenant {
     /// `name` must have passed [`flotilla_types::keys::check_keyspace_name`].
     pub fn new(call: Call, name: impl Into<Arc<str>>, may_write: bool) -> Self {
         let name = name.into();
-        Self { call, key: keyspace_key(name.as_bytes()), name, may_write, requires_leader: false }
+        Self {
+            call,
+            key: keyspace_key(name.as_bytes()),
+            name,
+            may_write,
+            requires_leader: false,
+            is_json: false,
+        }
     }
 
     /// Fails with etcd's "permission denied" if the caller may only read.

@@ -193,11 +193,13 @@ impl EtcdPort {
         let requests = |bytes_max| Requests::new(body, format.clone(), quota.clone(), bytes_max);
         let reply = match method.handler {
             Handler::Unary(handler, operation) => {
-                let admitted = Admitted::new(&self.access, head, deadline(head)).inspect_err(|status| {
-                    if let Some(operation) = operation {
-                        server.metrics().record(operation, error::outcome(status), Duration::ZERO);
-                    }
-                })?;
+                let mut admitted =
+                    Admitted::new(&self.access, head, deadline(head)).inspect_err(|status| {
+                        if let Some(operation) = operation {
+                            server.metrics().record(operation, error::outcome(status), Duration::ZERO);
+                        }
+                    })?;
+                admitted.tenant.is_json = matches!(format, Format::Json { .. });
                 let mut requests = requests(MESSAGE_BYTES_MAX);
                 let request = requests.only().await?;
                 // The caller may have held the body back until it had lost access.
