@@ -3,6 +3,10 @@
 //! The queue `name` has the key `name/LEASE` for each lease that waits or holds, with the lease's id in hex.
 //! The key with the lowest create revision holds, and each other waits for the deletion of the one before
 //! it. Go's `concurrency` package does the same, so its clients and these services exclude each other.
+//!
+//! A call that fails deletes its key, possibly long after a retry with the same lease has been granted at
+//! another node. So each call puts the key, a grant follows only the call's own put, and the deletion applies
+//! only while the failed call's put is the latest and no grant can have preceded it.
 
 use bytes::Bytes;
 use flotilla_etcd_messages::lock::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
@@ -12,8 +16,8 @@ use flotilla_etcd_messages::rpc::compare::{CompareTarget, TargetUnion};
 use flotilla_etcd_messages::rpc::range_request::{SortOrder, SortTarget};
 use flotilla_etcd_messages::rpc::request_op::Request as Op;
 use flotilla_etcd_messages::rpc::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader,
-    TxnRequest, TxnResponse, response_op,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
+    ResponseHeader, TxnRequest, TxnResponse, response_op,
 };
 use flotilla_gateway::Error;
 use flotilla_types::engine::prefix_end;
@@ -39,10 +43,28 @@ pub(crate) struct Place {
 pub(crate) struct Front {
     pub place: Place,
     pub lease: i64,
-    /// The header of the transaction that wrote or found the key.
+    /// The header of the transaction that put the key.
     pub joined: Option<ResponseHeader>,
-    /// The header of the transaction that found it at the front.
+    /// The header of a response at whose revision it was at the front.
     pub header: Option<ResponseHeader>,
+}
+
+impl Front {
+    /// Returns the revision at which this call put the key.
+    fn mod_revision(&self) -> i64 {
+        self.joined.unwrap_or_default().revision
+    }
+
+    /// Returns a transaction that deletes the key, unless it has been put again.
+    fn withdraw(&self) -> TxnRequest {
+        let compare = Compare {
+            key: self.place.key.clone(),
+            target: CompareTarget::Mod.into(),
+            target_union: Some(TargetUnion::ModRevision(self.mod_revision())),
+            ..Compare::default()
+        };
+        TxnRequest { compare: vec![compare], ..self.place.leave() }
+    }
 }
 
 impl Place {
@@ -59,6 +81,28 @@ impl Place {
 
     pub fn put(&self, value: Bytes, lease: i64) -> Op {
         Op::RequestPut(PutRequest { key: self.key.clone(), value, lease, ..PutRequest::default() })
+    }
+
+    /// Returns a put that keeps the value of the existing key.
+    fn touch(&self, lease: i64) -> Op {
+        Op::RequestPut(PutRequest {
+            key: self.key.clone(),
+            lease,
+            ignore_value: true,
+            ..PutRequest::default()
+        })
+    }
+
+    /// Returns the request for this key and the one before it in the queue `name`. In a transaction, it could
+    /// not be read in pages, and `name` may have any number of deleted keys.
+    fn with_previous(&self, name: &[u8]) -> RangeRequest {
+        RangeRequest {
+            limit: 2,
+            sort_order: SortOrder::Descend.into(),
+            max_create_revision: self.create_revision,
+            keys_only: true,
+            ..front_of(name)
+        }
     }
 
     /// Returns a transaction that deletes the key, unless it has been created again.
@@ -122,7 +166,7 @@ impl EtcdServer {
     /// Adds the key of `lease` to the queue `name` unless it is there, gives it `value` if there is one, and
     /// waits until it is at the front. Returns `None` if it has been deleted by then.
     ///
-    /// If the wait fails or the future is dropped, the key is deleted.
+    /// If the wait fails or the future is dropped, the key is deleted, unless another call may hold it.
     pub(crate) async fn queue(
         &self,
         tenant: &Tenant,
@@ -136,24 +180,30 @@ impl EtcdServer {
         tenant.call.deadline = None;
         self.gateway().env().spawner.spawn(async move {
             let front = match Box::pin(server.join(&tenant, &name, lease, value)).await {
-                Ok(front) if front.header.is_none() => front,
-                joined => return drop(sender.send(joined.map(Some))),
+                Ok(front) => front,
+                Err(status) => return drop(sender.send(Err(status))),
             };
-            let waited = tokio::select! {
-                biased;
-                () = sender.closed() => Err(Status::cancelled("context canceled")),
-                waited = server.wait_for_front(&tenant, &name, &front.place) => waited,
+            let range = Box::pin(server.range(&tenant, front.place.with_previous(&name))).await;
+            let may_withdraw = front.place.create_revision == front.mod_revision()
+                || range.as_ref().is_ok_and(|range| range.kvs.len() > 1);
+            let waited = match range {
+                Ok(range) => tokio::select! {
+                    biased;
+                    () = sender.closed() => Err(Status::cancelled("context canceled")),
+                    waited = server.wait_for_front(&tenant, &name, &front, range) => waited,
+                },
+                Err(status) => Err(status),
             };
             // If this fails too, the key ends with its lease.
-            if waited.is_err() {
-                let _ = Box::pin(server.txn(&tenant, front.place.leave())).await;
+            if waited.is_err() && may_withdraw {
+                let _ = Box::pin(server.txn(&tenant, front.withdraw())).await;
             }
             drop(sender.send(waited.map(|header| header.is_some().then_some(Front { header, ..front }))));
         });
         result.await.unwrap_or_else(|_| Err(error::timed_out(&Error::shutting_down().message)))
     }
 
-    /// Writes or finds the key of `lease`. The result has a `header` only if that key is at the front.
+    /// Puts the key of `lease`, which keeps its place if it exists. The result has no `header`.
     async fn join(
         &self,
         tenant: &Tenant,
@@ -165,40 +215,41 @@ impl EtcdServer {
         let sign = if lease < 0 { "-" } else { "" };
         let key = Bytes::from([name, format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat());
         let mut place = Place { key: key.clone(), create_revision: 0 };
-        let front = Op::RequestRange(RangeRequest { keys_only: true, ..front_of(name) });
-        let own = Op::RequestRange(RangeRequest { key, ..RangeRequest::default() });
-        let create = place.if_held([place.put(value.clone().unwrap_or_default(), lease), front.clone()]);
-        let txn = self.txn(tenant, TxnRequest { failure: ops([own, front]), ..create }).await?;
-        let existing = found(&txn, 0);
+        let own = Op::RequestRange(RangeRequest { key, keys_only: true, ..RangeRequest::default() });
+        let create = place.if_held([place.put(value.clone().unwrap_or_default(), lease)]);
+        let put_again = value.map_or_else(|| place.touch(lease), |value| place.put(value, lease));
+        let txn = self.txn(tenant, TxnRequest { failure: ops([own, put_again]), ..create }).await?;
         place.create_revision =
-            existing.map_or(txn.header.unwrap_or_default().revision, |kv| kv.create_revision);
-        let mut is_front = found(&txn, 1).is_some_and(|kv| kv.create_revision == place.create_revision);
-        if let Some(value) = value.filter(|value| existing.is_some_and(|kv| kv.value != value)) {
-            is_front &= self.txn(tenant, place.if_held([place.put(value, lease)])).await?.succeeded;
-        }
-        Ok(Front { place, lease, joined: txn.header, header: txn.header.filter(|_| is_front) })
+            found(&txn, 0).map_or(txn.header.unwrap_or_default().revision, |kv| kv.create_revision);
+        Ok(Front { place, lease, joined: txn.header, header: None })
     }
 
-    /// Waits until no older key is in the queue. Returns `None` if the key of `place` has been deleted.
+    /// Waits until no older key is in the queue. Returns `None` if the key of `front` has been deleted.
+    /// `range` is the first response to [`Place::with_previous`].
     async fn wait_for_front(
         &self,
         tenant: &Tenant,
         name: &[u8],
-        place: &Place,
+        front: &Front,
+        mut range: RangeResponse,
     ) -> Result<Option<ResponseHeader>, Status> {
-        let previous = RangeRequest {
-            sort_order: SortOrder::Descend.into(),
-            max_create_revision: place.create_revision - 1,
-            keys_only: true,
-            ..front_of(name)
-        };
+        let place = &front.place;
         loop {
-            let txn = Box::pin(self.txn(tenant, place.if_held([Op::RequestRange(previous.clone())]))).await?;
-            let (Some(header), Some(previous)) = (txn.header, found(&txn, 0)) else {
+            let is_own = |kv: &&KeyValue| kv.key == place.key && kv.create_revision == place.create_revision;
+            let (Some(header), Some(own)) = (range.header, range.kvs.first().filter(is_own)) else {
+                return Ok(None);
+            };
+            let Some(previous) = range.kvs.get(1) else {
+                if own.mod_revision == front.mod_revision() {
+                    return Ok(Some(header));
+                }
+                // Another call has put the key since, and could still withdraw it.
+                let txn = Box::pin(self.txn(tenant, place.if_held([place.touch(front.lease)]))).await?;
                 return Ok(txn.header.filter(|_| txn.succeeded));
             };
             let mut events = self.events_after(tenant, header, previous.key.clone(), Bytes::new());
             while events.try_next().await?.is_some_and(|(_, event)| event.r#type() != EventType::Delete) {}
+            range = Box::pin(self.range(tenant, place.with_previous(name))).await?;
         }
     }
 }

@@ -247,4 +247,24 @@ async fn lock_passes_over_waiters_that_were_cancelled_or_have_lost_their_lease()
     // Four keys were put, and three deleted.
     let LockResponse { header, key } = last.unwrap().unwrap().unwrap();
     assert_eq!((header.unwrap().revision, key), (1 + 4 + 3, "l/d".into()));
+
+    // A retry keeps the place of its lease, and the end of the earlier call does not remove it.
+    let mut calls = Vec::new();
+    for version in 1..=2 {
+        let client = Etcd::new(&cluster, 1, "default");
+        calls.push(tokio::spawn(async move {
+            let request = vec![LockRequest { name: "l".into(), lease: 11 }];
+            client.open::<LockResponse>("/v3lockpb.Lock/Lock", request).await?.message().await
+        }));
+        eventually("the call has put its key", WAIT, async || {
+            let kvs = etcd.range("l/b", "").await.unwrap().kvs;
+            if kvs.iter().any(|kv| kv.version == version) { Ok(()) } else { Err(format!("{kvs:?}")) }
+        })
+        .await;
+    }
+    let [cancelled, retry] = calls.try_into().unwrap();
+    cancelled.abort();
+    etcd.call::<LeaseRevokeResponse>("Lease/LeaseRevoke", LeaseRevokeRequest { id: 13 }).await.unwrap();
+    assert_eq!(timeout(WAIT, retry).await.unwrap().unwrap().unwrap().unwrap().key, "l/b");
+    assert_eq!(etcd.range("l/b", "").await.unwrap().kvs[0].create_revision, 9);
 }
