@@ -17,7 +17,6 @@ use flotilla_etcd_messages::keyspace::request::Kind;
 use flotilla_etcd_messages::keyspace::{Request, Response};
 use flotilla_keyspace::{Budget, Change, Changes, Context, Effect, Row, Rows, Scan};
 use flotilla_types::clock::{is_raised_counter, raised_counter};
-use flotilla_types::cluster_version::THIRD;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::{
     GENERATION_BYTES, check_keyspace_name, garbage_key, generation_of, keyspace_key, keyspace_name,
@@ -260,7 +259,7 @@ impl<'t> ShardWriteBatch<'_, 't> {
     /// of every generation, including those of collections.
     fn garbage_keys_of_keyspaces(&self) -> Result<Vec<Bytes>, EngineError> {
         let mut found = Vec::new();
-        if self.cluster_version < THIRD || self.state.keys == self.state.database_keys() {
+        if self.state.keys == self.state.database_keys() {
             return Ok(found);
         }
         // Both kinds of keys continue with a slot and a generation after `kind_bytes`.
