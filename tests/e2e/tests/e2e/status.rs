@@ -68,7 +68,7 @@ async fn keyspaces_are_reported_once_and_only_to_monitors_also_while_a_group_is_
     cluster.kill9(&[3]);
     wait_for_problem(&cluster, "keyspace_full", &full).await;
     let pages = scrape(&monitor, &[1, 2]).await;
-    assert!(pages.contains("flotilla_keyspaces{") && !pages.contains(&other));
+    assert!(pages.contains("flotilla_keyspaces{") && !pages.contains(&keys_of(&other)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
