@@ -20,7 +20,7 @@ fn one_history_explains_all_replies_under_crashes_and_moves() {
         "etcd_watches_compacted",
         "etcd_keyspaces_deleted",
     ];
-    assert_seeds_reach(3..=4, &format!("{SMALL} {faults} --admins 1 --shards 2 --migrates false"), &names);
+    assert_seeds_reach(4..=5, &format!("{SMALL} {faults} --admins 1 --shards 2 --migrates false"), &names);
 }
 
 #[test]
