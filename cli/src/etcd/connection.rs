@@ -36,7 +36,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 // The doc comment of a flattened struct would become part of the help text.
 #[derive(clap::Args, Debug)]
 pub struct SourceArgs {
-    /// The source's comma-separated client addresses, as for etcdctl: [http[s]://]HOST:PORT
+    /// The source's comma-separated client addresses, each HOST:PORT or a URL
     from: String,
     /// If the source is Flotilla and its caller an admin, the keyspace to read [default: the user's
     /// keyspace, or `default`]
