@@ -119,10 +119,15 @@ impl Reader {
             let added_bytes = bytes_of(&page.events);
             bytes += added_bytes;
             let is_large = bytes > SMALL_READ_BYTES_MAX as usize;
+            let has_filled_small_page = is_large && self.page_bytes == SMALL_READ_BYTES_MAX;
             self.page_bytes = if is_large { LARGE_READ_BYTES } else { SMALL_READ_BYTES_MAX };
             events.extend(page.events);
             let complete = events.partition_point(|event| revision_of(event) < position.revision);
             if position.sub == 0 || complete > 0 {
+                // Like etcd, send a backlog of a thousand small events in one response.
+                if has_filled_small_page && position.revision <= keyspace.revision {
+                    continue;
+                }
                 events.truncate(complete);
                 return Ok(Some((keyspace, History::Events { events, next: position.revision })));
             }
