@@ -3,7 +3,7 @@
 //! | Cluster | The caller is the user of | `Authenticate` |
 //! |---|---|---|
 //! | secure | its token, or else its certificate | checks the password, a Flotilla token, and returns it |
-//! | open | nobody: it may do everything | returns a token that selects the keyspace with the user's name |
+//! | open | no user: it may do everything | returns a token that selects the keyspace with the user's name |
 //!
 //! Clients decide by etcd's exact texts whether to authenticate again, so those errors keep Flotilla's
 //! explanation in their metadata.

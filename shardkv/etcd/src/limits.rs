@@ -16,7 +16,7 @@ pub const LEASE_SECONDS_MAX: i64 = 9_000_000_000;
 /// The quota of a keyspace that was given none.
 pub const DEFAULT_QUOTA_BYTES: u64 = 8 * 1024 * MIB as u64;
 
-/// The longest key. It leaves room for the prefix of its rows.
+/// The longest key. With the prefix of its rows, it is within the limit of a stored key.
 pub const KEY_BYTES_MAX: usize = 4000;
 /// The most levels of transactions. Protobuf decoders refuse a response that is nested much deeper.
 pub const TXN_DEPTH_MAX: usize = 32;

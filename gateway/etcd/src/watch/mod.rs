@@ -11,7 +11,7 @@
 //!
 //! The feed never waits for a client. A watcher whose [`outbox`] is full falls *behind*, as does one that
 //! starts in the past. It then holds nothing but its next revision. The [`session`] of its stream, which also
-//! answers the requests, reads the history for it whenever the outbox has room, until it is synced again.
+//! answers the requests, reads the history for it whenever the outbox is not full, until it is synced.
 //!
 //! Every [`read`] is linearizable and starts at a revision, so a leader change or a shard move can only delay
 //! events.

@@ -172,7 +172,7 @@ impl Outbox {
 
     /// Returns whether the session may read another batch. A client that has taken everything always gets
     /// one, so that other streams of its connection cannot stop it.
-    pub fn has_room_for_read(&self) -> bool {
+    pub fn accepts_read(&self) -> bool {
         self.is_empty() || !self.is_full() && self.quota.has_memory(0)
     }
 

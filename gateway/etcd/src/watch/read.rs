@@ -23,7 +23,7 @@ const LARGE_READ_BYTES: u32 = 1024 * 1024;
 /// The part of a revision that always counts against the connection while the rest is read. Beyond it, the
 /// read would wait for memory that it holds itself, so one read of a node at a time is not counted.
 const COUNTED_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// A read gives up after three attempts. One timeout would not do, because the node itself may have paused.
+/// A read fails after three attempts. One timeout is not enough, because the node itself may have paused.
 const ATTEMPTS_MAX: usize = 3;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(250);

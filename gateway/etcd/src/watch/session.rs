@@ -76,22 +76,20 @@ impl Session {
         let mut ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let (has_room, has_room_for_read, is_behind) =
-                match self.feed.table.lock().streams.get_mut(&self.id) {
-                    Some(stream) => match stream.end.take() {
-                        Some(end) => return Err(end),
-                        None => {
-                            (!stream.outbox.is_full(), stream.outbox.has_room_for_read(), stream.is_behind())
-                        }
-                    },
-                    None => return Err(End::Failed(Status::cancelled("etcdserver: watch canceled"))),
-                };
+            let (may_answer, accepts_read, is_behind) = match self.feed.table.lock().streams.get_mut(&self.id)
+            {
+                Some(stream) => match stream.end.take() {
+                    Some(end) => return Err(end),
+                    None => (!stream.outbox.is_full(), stream.outbox.accepts_read(), stream.is_behind()),
+                },
+                None => return Err(End::Failed(Status::cancelled("etcdserver: watch canceled"))),
+            };
             self.reads_singly &= is_behind;
-            let may_catch_up = has_room_for_read && is_behind;
+            let may_catch_up = accepts_read && is_behind;
             tokio::select! {
                 biased;
                 _ = ticks.tick() => self.feed.table.lock().notify_progress(self.id),
-                Some(request) = requests.next(), if has_room => self.answer(request, &mut requests).await?,
+                Some(request) = requests.next(), if may_answer => self.answer(request, &mut requests).await?,
                 () = std::future::ready(()), if may_catch_up => {}
                 () = self.wake.notified() => {}
             }

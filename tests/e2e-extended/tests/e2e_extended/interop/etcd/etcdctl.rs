@@ -115,12 +115,12 @@ async fn leases(etcdctl: &Etcdctl) {
 }
 
 async fn locks_and_elections(etcdctl: &Etcdctl) {
-    assert_eq!(etcdctl.words("lock door echo inside").await, "inside");
+    assert_eq!(etcdctl.words("lock job echo inside").await, "inside");
     // The holder is killed, so its lease must expire.
-    let mut holder = etcdctl.start("lock door --ttl 2");
-    assert!(holder.read(1).await.starts_with("door/"));
+    let mut holder = etcdctl.start("lock job --ttl 2");
+    assert!(holder.read(1).await.starts_with("job/"));
     drop(holder);
-    assert_eq!(etcdctl.words("lock door echo next").await, "next");
+    assert_eq!(etcdctl.words("lock job echo next").await, "next");
 
     let mut first = etcdctl.start("elect chair first");
     assert!(first.read(2).await.ends_with(" first"));
