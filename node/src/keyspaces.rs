@@ -116,7 +116,9 @@ fn headers(group: &Group<ShardKv>) -> Vec<ScanRow> {
         return rows;
     }
     let Ok(QueryResult::Status(status)) = group.read_local(Query::Status) else { return rows };
-    let mut shards: Vec<_> = status.shards.iter().map(|it| ShardId(it.shard)).collect();
+    // A header counts as such a page. Without the filter, each report would read a block of every shard.
+    let with_pages = status.shards.iter().filter(|it| it.collection_pages > 0);
+    let mut shards: Vec<_> = with_pages.map(|it| ShardId(it.shard)).collect();
     let mut from = None;
     while let Some(&first) = shards.first() {
         let start = keyspaces_prefix();
