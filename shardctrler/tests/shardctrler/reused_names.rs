@@ -153,6 +153,13 @@ fn certificate_does_not_log_in_as_a_namesake_who_may_do_more() {
         cluster.change(add_user(wide, &["all"], &format!("2{suffix}")));
         cluster.change(without_token("disabled"));
         cluster.change(without_token("deleted"));
+        cluster.change(Change::AddRole(role("monitor", &[])));
+        cluster.change(add_user("monitors", &["monitor"], &format!("3{suffix}")));
+    }
+    source.change(Change::AddRole(role("admins", &[(Permission::Admin, "")])));
+    for (name, roles) in [("was-plain", ["some"]), ("was-admin", ["admins"])] {
+        source.change(add_user(name, &roles, &format!("{name}-s")));
+        target.change(add_user(name, &["monitor", "some"], &format!("{name}-t")));
     }
     source.change(add_user("same", &["some"], "shared"));
     target.change(add_user("same", &["all"], "shared"));
@@ -160,6 +167,7 @@ fn certificate_does_not_log_in_as_a_namesake_who_may_do_more() {
     target.change_at(5, delete("deleted"));
     target.restore_at(10, source.rules());
     assert_eq!(target.cutoffs(["wider", "narrower", "same", "disabled", "deleted"]), [10, 0, 0, 10, 5]);
+    assert_eq!(target.cutoffs(["was-plain", "was-admin", "monitors"]), [10, 0, 0]);
 }
 
 #[test]

@@ -5,7 +5,9 @@ use std::sync::{Arc, LazyLock};
 
 use flotilla_env::tls::Subject;
 use flotilla_proto::ctrl_v1::AccessRules;
-use flotilla_proto::ctrl_v1::access::{Grant, Permission, ROOT, Role, TOKEN_HASH_BYTES, UserState};
+use flotilla_proto::ctrl_v1::access::{
+    Grant, MONITOR_ROLE, Permission, ROOT, Role, TOKEN_HASH_BYTES, UserState,
+};
 use flotilla_proto::duration::format_time;
 use flotilla_proto::identity::Rejection;
 use flotilla_types::engine::prefix_end;
@@ -15,9 +17,6 @@ use tonic::Status;
 
 use crate::auth::credential::Credential;
 use crate::auth::table::Level;
-
-/// The name of the role whose users may see the sizes and traffic of all keyspaces. It needs no grants.
-const MONITOR_ROLE: &str = "monitor";
 
 /// What a node knows about who may do what.
 #[derive(Default)]

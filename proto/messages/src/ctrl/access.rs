@@ -22,6 +22,8 @@ pub use super::generated::{
 
 /// The built-in user. It is always an admin, has no tokens, and cannot be changed or deleted.
 pub const ROOT: &str = "root";
+/// The name of the role whose users may see the sizes and traffic of all keyspaces. It needs no grants.
+pub const MONITOR_ROLE: &str = "monitor";
 /// The start of every token, which lets secret scanners recognize one.
 pub const TOKEN_PREFIX: &str = "flotilla_";
 /// The length of a token's hash.
@@ -137,7 +139,14 @@ impl AccessRules {
         let is_disabled = |user: &User| user.state() == UserState::Disabled;
         let is_extra = |grant: &Grant| !backup.grants(other).any(|it| it.covers(grant));
         !own.tokens.iter().any(is_shared)
-            && ((is_disabled(other) && !is_disabled(own)) || self.grants(own).any(is_extra))
+            && ((is_disabled(other) && !is_disabled(own))
+                || self.grants(own).any(is_extra)
+                || (self.may_monitor(own) && !backup.may_monitor(other)))
+    }
+
+    fn may_monitor(&self, user: &User) -> bool {
+        user.roles.iter().any(|role| role == MONITOR_ROLE)
+            || self.grants(user).any(|grant| grant.permission() == Permission::Admin)
     }
 
     /// Returns the roles of `backup` that a restore must not leave under their names: these rules have a
