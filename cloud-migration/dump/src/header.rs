@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::block::Codec;
 use super::position::Position;
 
-/// The format version of the files, plans and manifests that this build writes, and the latest that it reads.
+/// The format version of the files and plans that this build writes, and the latest that it reads. A manifest
+/// has this one or [`KEYSPACES_FORMAT`](crate::KEYSPACES_FORMAT).
 pub const FORMAT: u32 = 2;
 
 /// The one field that the file headers and manifests of all formats have.

@@ -61,7 +61,7 @@ pub use digest::{Digest, FileHasher, md5};
 pub use error::{DumpError, FileSection};
 pub use flotilla_messages::migration::schedule::is_scheduled_name;
 pub use header::{FORMAT, FileHeader, ShardMetadata};
-pub use manifest::{MANIFEST_NAME, Manifest, ManifestAccess, ManifestError, ManifestFile};
+pub use manifest::{KEYSPACES_FORMAT, MANIFEST_NAME, Manifest, ManifestAccess, ManifestError, ManifestFile};
 pub use plan::{DumpPlan, PLAN_NAME, PlannedFile};
 pub use position::Position;
 pub use reader::{Block, DumpReader};

@@ -16,12 +16,17 @@ use flotilla_messages::migration::Job;
 /// The manifest's object key, relative to the target prefix.
 pub const MANIFEST_NAME: &str = "MANIFEST.json";
 
+/// The format of a manifest whose files may have the rows of etcd keyspaces, and the latest that this build
+/// reads. Its files still have [`FORMAT`]. An earlier release would take those rows for corruption, and only
+/// after it has opened the restore or, as a standby, discarded its data.
+pub const KEYSPACES_FORMAT: u32 = 3;
+
 /// The list of all files of a complete dump, with their digests and totals.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 // Otherwise one changed byte in the name `access` would drop the users.
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// The format version.
+    /// The format version: [`FORMAT`] or earlier, or [`KEYSPACES_FORMAT`].
     pub format: u32,
     /// The id of the source cluster.
     pub cluster: String,
@@ -109,7 +114,7 @@ pub enum ManifestError {
     Malformed(String),
     /// The manifest has a newer format version than this build supports.
     #[error(
-        "{MANIFEST_NAME} has format {found}, newer than the latest supported format {FORMAT}; \
+        "{MANIFEST_NAME} has format {found}, newer than the latest supported format {KEYSPACES_FORMAT}; \
          upgrade flotilla"
     )]
     UnsupportedFormat {
@@ -165,7 +170,7 @@ impl Manifest {
         let malformed = |error: serde_json::Error| ManifestError::Malformed(error.to_string());
         // Check the version first, because a newer format may have different fields.
         let FormatVersion { format } = serde_json::from_slice(bytes).map_err(malformed)?;
-        if format > FORMAT {
+        if format > KEYSPACES_FORMAT {
             return Err(ManifestError::UnsupportedFormat { found: format });
         }
         let manifest: Self = serde_json::from_slice(bytes).map_err(malformed)?;

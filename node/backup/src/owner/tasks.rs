@@ -11,11 +11,12 @@ use flotilla_cloud_migration::{
     BackupSchedule, Command, Compensation, CompensationKind, DumpFile, FileStage, Job, JobFailure, JobFreeze,
     JobGroup, JobState, JobTarget,
 };
-use flotilla_dump::{DumpPlan, Manifest, ManifestAccess};
+use flotilla_dump::{DumpPlan, FORMAT, KEYSPACES_FORMAT, Manifest, ManifestAccess};
 use flotilla_env::failpoints::failpoint;
 use flotilla_objstore::{ListedUpload, ObjstoreError, RequestOptions, Target};
 use flotilla_proto::migration_v1::{ChangeCode, ChangeResponse};
 use flotilla_shardkv::api::freeze::Freeze;
+use flotilla_types::cluster_version::THIRD;
 use flotilla_types::{ConfigNum, GroupId, Wire};
 use futures::future::BoxFuture;
 use tokio::sync::Mutex;
@@ -333,17 +334,18 @@ impl JobOwner {
             Ok(files) => files,
             Err(error) => return error.into(),
         };
-        let rules = self.context.replicas.controller().and_then(|group| {
+        let recorded = self.context.replicas.controller().and_then(|group| {
             let machine = group.machine();
             let version = machine.latest_config().cluster_version;
-            Some(machine.dump_access(job.id)?.for_backup(self.context.options.enforce_access, version))
+            let rules = machine.dump_access(job.id)?.for_backup(self.context.options.enforce_access, version);
+            Some((rules, if version >= THIRD { KEYSPACES_FORMAT } else { FORMAT }))
         });
-        let Some(rules) = rules else {
+        let Some((rules, format)) = recorded else {
             return TaskOutcome::Retry("this node's controller replica does not have the job".to_owned());
         };
         let access = rules.map(|rules| ManifestAccess::new(&rules.to_bytes()));
         let manifest = match Manifest::from_job(job, &files) {
-            Ok(manifest) => Manifest { access, ..manifest },
+            Ok(manifest) => Manifest { format, access, ..manifest },
             Err(error) => return TaskOutcome::Fail(permanent_failure("manifest", job, error.to_string())),
         };
         let put = async {

@@ -151,6 +151,8 @@ async fn continuous_backup_outlasts_an_outage_and_restarts_after_its_objects_are
     wait_for_chain(3).await;
     let listed = cluster.flotilla(&["--json", "backup", "list", &base]).await.json();
     let dump = listed[0]["bases"][0].as_str().expect("a URL").trim_start_matches("file://");
+    let manifest = std::fs::read_to_string(Path::new(dump).join("MANIFEST.json")).expect("a manifest");
+    assert!(manifest.starts_with(r#"{"format":3,"#), "release 0.2.0 must refuse it: {manifest}");
     std::fs::remove_dir_all(dump).expect("the base can be removed");
     cluster.flotilla(&["backup", "verify", &base]).await.expect(1, &["MANIFEST.json", "INVALID"]);
 }
