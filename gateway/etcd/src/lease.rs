@@ -1,6 +1,7 @@
 //! The Lease service.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use flotilla_etcd_messages::keyspace::failure::Reason as Failed;
 use flotilla_etcd_messages::keyspace::{Lease, LeasesRequest, Response, request, response};
@@ -13,6 +14,7 @@ use flotilla_gateway::{Error, Memory};
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, KeepAlive, Op};
 use futures::stream::{BoxStream, StreamExt};
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::error;
@@ -22,6 +24,9 @@ use crate::tenant::Tenant;
 
 /// The most keep-alives that one stream runs at a time. They share their ReadIndex rounds and fsyncs.
 const KEEP_ALIVES_MAX: usize = 64;
+/// How long a keep-alive that requires a leader waits for one. Its client then has time to try another node.
+/// The error is not etcd's "no leader", at which Go's client would give up the lease: the cause may be load.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The most leases in a list.
 const LISTED_LEASES_MAX: usize = 500_000;
 const LEASE_ID_RANDOM_BITS: u32 = 20;
@@ -144,7 +149,10 @@ impl EtcdServer {
     async fn keep_alive(&self, tenant: &Tenant, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         tenant.check_write()?;
         loop {
-            let (header, lease) = self.read_lease(tenant, LeaseTimeToLiveRequest { id, keys: false }).await?;
+            let mut reader = tenant.clone();
+            reader.call.deadline = tenant.requires_leader.then(|| Instant::now() + LEADER_TIMEOUT);
+            let (header, lease) =
+                self.read_lease(&reader, LeaseTimeToLiveRequest { id, keys: false }).await?;
             let Some(Lease { row_key, row_version, granted_ttl_seconds: ttl, .. }) = lease else {
                 return Ok(LeaseKeepAliveResponse { header, id, ttl: 0 });
             };
@@ -158,6 +166,63 @@ impl EtcdServer {
                 Code::CompareFailed => {}
                 _ => return Ok(LeaseKeepAliveResponse { header, id, ttl: 0 }),
             }
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::sync::Arc;
+
+    use flotilla_client::{GroupRecord, NodeRecord, Registry, Replica, ShardConfig, TopologyView};
+    use flotilla_env::Environment;
+    use flotilla_env::net::{ConnectionClass, GrpcService, Network, NetworkError};
+    use flotilla_gateway::{Call, Gateway, GatewayOptions};
+    use flotilla_server::auth::Caller;
+    use flotilla_server::quota::ClientQuota;
+    use flotilla_types::cluster_version::THIRD;
+    use flotilla_types::{ClusterId, NodeId};
+    use futures::stream;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    struct SilentNetwork;
+
+    impl Network for SilentNetwork {
+        fn connect(&self, _: &str, _: ConnectionClass) -> Result<GrpcService, NetworkError> {
+            Ok(GrpcService::new(tower::service_fn(|request: http::Request<tonic::body::Body>| async move {
+                let _unanswered = request;
+                std::future::pending().await
+            })))
+        }
+    }
+
+    /// Returns a node that gets no reply from the only replica, and a caller at that node.
+    pub(crate) fn cut_off_node(requires_leader: bool) -> (EtcdServer, Tenant) {
+        let node =
+            NodeRecord { node: 2, address: "a:2".into(), peer_address: "b:2".into(), ..Default::default() };
+        let replicas = vec![Replica { node: 2, ..Default::default() }];
+        let groups = vec![GroupRecord { gid: 1, replicas, ..Default::default() }];
+        let registry = Registry { revision: 1, shards: 1, nodes: vec![node], groups, ..Default::default() };
+        let config = ShardConfig { num: 1, shards: vec![1], cluster_version: THIRD };
+        let view = TopologyView { config: Arc::new(config), registry: Arc::new(registry) };
+        let topology = stream::iter([view]).chain(stream::pending()).boxed();
+        let options = GatewayOptions { cluster: ClusterId::default(), node: NodeId(1), topology };
+        let env = Environment { network: Arc::new(SilentNetwork), ..Environment::real() };
+        let quota = ClientQuota::standalone();
+        let call = Call { caller: Caller::unrestricted(), quota, deadline: None, holder: None };
+        let tenant = Tenant { requires_leader, ..Tenant::new(call, "shop", true) };
+        (EtcdServer::new(&Gateway::new(options, &env), false), tenant)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn keep_alive_at_a_cut_off_node_fails_early_if_it_requires_a_leader() {
+        for requires_leader in [false, true] {
+            let (server, tenant) = cut_off_node(requires_leader);
+            let ended = timeout(2 * LEADER_TIMEOUT, Box::pin(server.keep_alive(&tenant, 1))).await.ok();
+            let code = ended.map(|result| result.expect_err("no replica answers").code());
+            assert_eq!(code, requires_leader.then_some(tonic::Code::Unavailable));
         }
     }
 }

@@ -8,6 +8,8 @@
 //! another node. So each call puts the key, a grant follows only the call's own put, and the deletion applies
 //! only while the failed call's put is the latest and no grant can have preceded it.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use flotilla_etcd_messages::lock::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use flotilla_etcd_messages::mvcc::KeyValue;
@@ -23,7 +25,8 @@ use flotilla_gateway::Error;
 use flotilla_types::engine::prefix_end;
 use futures::TryStreamExt;
 use tokio::sync::oneshot;
-use tonic::Status;
+use tokio::time::sleep;
+use tonic::{Code, Status};
 
 use crate::error;
 use crate::server::EtcdServer;
@@ -31,6 +34,8 @@ use crate::tenant::Tenant;
 
 /// The TTL of the lease that a request without one gets.
 const DEFAULT_TTL_SECONDS: i64 = 60;
+/// The pause after a waiter has failed to reach the keyspace.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// A key in a queue.
 #[derive(Clone)]
@@ -226,6 +231,9 @@ impl EtcdServer {
 
     /// Waits until no older key is in the queue. Returns `None` if the key of `front` has been deleted.
     /// `range` is the first response to [`Place::with_previous`].
+    ///
+    /// As in etcd, the wait outlasts an outage. A call that failed then could not delete its key, which would
+    /// later hold the lock for no one.
     async fn wait_for_front(
         &self,
         tenant: &Tenant,
@@ -247,9 +255,48 @@ impl EtcdServer {
                 let txn = Box::pin(self.txn(tenant, place.if_held([place.touch(front.lease)]))).await?;
                 return Ok(txn.header.filter(|_| txn.succeeded));
             };
-            let mut events = self.events_after(tenant, header, previous.key.clone(), Bytes::new());
-            while events.try_next().await?.is_some_and(|(_, event)| event.r#type() != EventType::Delete) {}
-            range = Box::pin(self.range(tenant, place.with_previous(name))).await?;
+            let after_deletion = async {
+                let mut events = self.events_after(tenant, header, previous.key.clone(), Bytes::new());
+                while events.try_next().await?.is_some_and(|(_, it)| it.r#type() != EventType::Delete) {}
+                Box::pin(self.range(tenant, place.with_previous(name))).await
+            };
+            match after_deletion.await {
+                Err(status) if status.code() == Code::Unavailable && !tenant.requires_leader => {
+                    sleep(RETRY_DELAY).await;
+                }
+                result => range = result?,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::lease::tests::cut_off_node;
+
+    #[tokio::test(start_paused = true)]
+    async fn waiter_outlasts_an_outage_unless_it_requires_a_leader() {
+        for requires_leader in [false, true] {
+            let (server, tenant) = cut_off_node(requires_leader);
+            let header = Some(ResponseHeader { revision: 3, ..ResponseHeader::default() });
+            let place = Place { key: "l/2".into(), create_revision: 3 };
+            let front = Front { place, lease: 2, joined: header, header: None };
+            let kvs = [("l/2", 3), ("l/1", 2)].map(|(key, create_revision)| KeyValue {
+                key: key.into(),
+                create_revision,
+                ..KeyValue::default()
+            });
+            let range = RangeResponse { header, kvs: kvs.into(), ..RangeResponse::default() };
+            let wait = Box::pin(server.wait_for_front(&tenant, b"l", &front, range));
+            let ended = timeout(Duration::from_secs(60), wait).await.ok();
+            let status = ended.map(|result| result.expect_err("no replica answers"));
+            assert_eq!(
+                status.as_ref().map(Status::message),
+                requires_leader.then_some("etcdserver: no leader")
+            );
         }
     }
 }

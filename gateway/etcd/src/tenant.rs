@@ -19,7 +19,7 @@ pub(crate) struct Tenant {
     /// The key of the keyspace's header row.
     pub key: Bytes,
     pub may_write: bool,
-    /// Whether the client wants its streams to end while the keyspace has no leader.
+    /// Whether the client wants its streams and waits to end while the keyspace has no leader.
     pub requires_leader: bool,
     /// Whether this is a unary call whose response is sent as JSON.
     pub is_json: bool,
