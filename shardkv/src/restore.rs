@@ -82,15 +82,8 @@ impl ShardKv {
     /// Returns why the group is not empty enough for a restore, with the next step, or `None` if it is.
     pub fn not_empty_reason(&self) -> Option<String> {
         let shard = self.first_written_shard()?;
-        if self.shards.iter().any(|(_, state)| state.database_keys() > 0) {
+        if self.shards.iter().any(|(_, state)| state.keys > 0) {
             return Some(format!("shard {shard} has been written to; restore into an empty cluster"));
-        }
-        if let Some((shard, _)) = self.shards.iter().find(|(_, state)| state.keys > 0) {
-            return Some(format!(
-                "shard {shard} has been written to, probably through the etcd port, where even a read such \
-                 as `etcdctl endpoint status` creates the keyspace `default`; restore into an empty cluster \
-                 that is newly created, and start its etcd clients and health checks afterwards"
-            ));
         }
         Some(format!(
             "shard {shard} has no keys, but has been written to or has had a continuous backup, which also \

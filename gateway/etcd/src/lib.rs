@@ -32,6 +32,7 @@ mod server;
 mod store;
 mod tenant;
 mod traffic;
+mod uncreated;
 mod watch;
 
 pub use routes::{EtcdPort, KeyspaceService};

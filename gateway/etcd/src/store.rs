@@ -2,7 +2,6 @@
 
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
 use flotilla_etcd_messages::keyspace::failure::Reason as Failed;
 use flotilla_etcd_messages::keyspace::{
     CreateRequest, Empty, Keyspace, Request, Response, request, response,
@@ -16,9 +15,9 @@ use flotilla_types::keys::DEFAULT_KEYSPACE;
 use prost::Message;
 use tonic::Status;
 
-use crate::error;
 use crate::server::EtcdServer;
 use crate::tenant::Tenant;
+use crate::{error, uncreated};
 
 /// The highest `bytes_max` of a page or of events that share a stream with gets and puts. A read with a
 /// higher one waits for its turn among the large requests of its connection.
@@ -105,7 +104,7 @@ impl EtcdServer {
         loop {
             let response = match consistency {
                 Consistency::Stale => Box::pin(self.read_stale(tenant, &request)).await,
-                _ => self.send(tenant, &request).await,
+                _ => self.send_for_client(tenant, &request).await,
             };
             let response = response.map_err(convert)?;
             match failure(&response) {
@@ -143,13 +142,28 @@ impl EtcdServer {
     /// permissions.
     pub(crate) async fn send(&self, tenant: &Tenant, request: &Request) -> Result<Response, Error> {
         let response = self.execute(tenant, request, Consistency::Linearizable).await?;
+        Ok(self.record(tenant, response))
+    }
+
+    /// Like [`Self::send`], but `default` reads as an empty keyspace before its first write.
+    pub(crate) async fn send_for_client(
+        &self,
+        tenant: &Tenant,
+        request: &Request,
+    ) -> Result<Response, Error> {
+        let response = self.execute(tenant, request, Consistency::Linearizable).await?;
+        Ok(self.record(tenant, uncreated::read(tenant, request, &response).unwrap_or(response)))
+    }
+
+    /// Records the state of the keyspace in the response to a linearizable request.
+    fn record(&self, tenant: &Tenant, response: Response) -> Response {
         match (&response.keyspace, failure(&response)) {
             (Some(keyspace), _) => self.counters(tenant).latest.lock().advance_to(keyspace),
             (None, None | Some(Failed::KeyspaceNotFound)) => self.0.traffic.remove(&tenant.name),
             // The request is invalid, and was not sent.
             (None, Some(_)) => {}
         }
-        Ok(response)
+        response
     }
 
     /// Reads from any replica, unless that is behind what this node has served. A member of etcd has applied
@@ -164,7 +178,7 @@ impl EtcdServer {
                 counters.latest.lock().advance_to(keyspace);
                 Ok(response)
             }
-            _ => self.send(tenant, request).await,
+            _ => self.send_for_client(tenant, request).await,
         }
     }
 
@@ -194,10 +208,7 @@ impl EtcdServer {
     /// Creates the keyspace `default`, unless another call has done so.
     async fn create_default(&self, tenant: &Tenant) -> Result<(), Status> {
         let random = &self.gateway().env().random;
-        let generation = u128::from(random.next_u64().max(1)) << 64 | u128::from(random.next_u64());
-        let generation = Bytes::copy_from_slice(&generation.to_be_bytes());
-        let create = request::Kind::Create(CreateRequest { generation, ..CreateRequest::default() });
-        let request = Request { kind: Some(create), is_copy: false };
+        let request = Request::create(CreateRequest::default(), || random.next_u64());
         match self.send(tenant, &request).await {
             Ok(response) if failure(&response) == Some(Failed::KeyspaceExists) => Ok(()),
             Ok(response) => succeeded(tenant, response).map(drop),

@@ -19,11 +19,11 @@ use crate::restore::{PUBLISH, RESTORE_ID, keys, new_cluster, restore};
 const GID: GroupId = GroupId(1);
 
 /// A source and its standby, with one group each.
-struct Pair {
-    source: TestCluster,
-    standby: TestCluster,
+pub struct Pair {
+    pub source: TestCluster,
+    pub standby: TestCluster,
     /// The source's counters at the previous increment.
-    counters: Vec<u64>,
+    pub counters: Vec<u64>,
 }
 
 impl Pair {
@@ -81,7 +81,7 @@ impl Pair {
     }
 
     /// Stages every batch of the next increment twice, and applies it.
-    fn catch_up(&mut self, round: u64) {
+    pub fn catch_up(&mut self, round: u64) {
         for (parts, batch) in self.increment().chunks(2).zip(0..) {
             assert_eq!([self.stage(round, batch, parts), self.stage(round, batch, parts)], [Code::Ok; 2]);
         }

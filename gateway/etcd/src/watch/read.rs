@@ -78,7 +78,7 @@ impl Reader {
         Self { server, tenant, revision_bytes_max, page_bytes: SMALL_READ_BYTES_MAX }
     }
 
-    /// Returns the state of the keyspace. It creates `default`, as any other request of a client does.
+    /// Returns the state of the keyspace.
     pub async fn describe(&mut self) -> Result<Keyspace, End> {
         let response = self.send(request::Kind::Describe(Empty {})).await?;
         Ok(succeeded(&self.tenant, response).map_err(End::Failed)?.keyspace.unwrap_or_default())
@@ -156,7 +156,7 @@ impl Reader {
                 Some(kind @ request::Kind::Describe(_)) => {
                     Box::pin(server.try_call(tenant, kind.clone())).await
                 }
-                _ => Box::pin(server.send(tenant, &request)).await.map_err(error::of_gateway),
+                _ => Box::pin(server.send_for_client(tenant, &request)).await.map_err(error::of_gateway),
             };
             let status = match result {
                 Ok(response) => return Ok(response),

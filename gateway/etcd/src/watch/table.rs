@@ -21,6 +21,7 @@ use super::outbox::{Batch, Delivery, Outbox};
 use super::read::{End, History, revision_of};
 use super::watcher::{Scope, State, Watcher};
 use crate::traffic::Counters;
+use crate::uncreated::UNCREATED_ID;
 
 /// The `watch_id` of a response that belongs to no single watcher.
 const NO_WATCHER: i64 = -1;
@@ -137,6 +138,13 @@ pub(super) struct Lineage {
     revision: i64,
     /// The highest revision that an earlier keyspace of the name is known to have reached.
     predecessor_revision: i64,
+}
+
+impl Lineage {
+    /// Returns whether the watchers so far can continue in `keyspace`.
+    fn continues_in(self, keyspace: &Keyspace) -> bool {
+        self.id == keyspace.id || self.id == UNCREATED_ID
+    }
 }
 
 #[derive(Default)]
@@ -319,8 +327,8 @@ impl Table {
         header: ResponseHeader,
         counters: impl FnOnce() -> Arc<Counters>,
     ) {
-        let Lineage { id, revision, mut predecessor_revision } = self.lineage;
-        if keyspace.id != id || keyspace.revision < revision {
+        let Lineage { revision, mut predecessor_revision, .. } = self.lineage;
+        if !self.lineage.continues_in(keyspace) || keyspace.revision < revision {
             self.end_all();
             predecessor_revision = predecessor_revision.max(revision);
         }
@@ -389,7 +397,8 @@ impl Table {
 
     /// Queues the result of the read `plan`. It is `None` if the keyspace has been deleted.
     pub fn catch_up(&mut self, stream_id: StreamId, plan: &CatchUp, read: Option<(Keyspace, History)>) {
-        let Some((keyspace, history)) = read.filter(|(keyspace, _)| keyspace.id == self.lineage.id) else {
+        let Some((keyspace, history)) = read.filter(|(keyspace, _)| self.lineage.continues_in(keyspace))
+        else {
             return plan.ids.iter().for_each(|id| self.end(stream_id, *id, 0, REPLACED));
         };
         // History that awaits purging is only for the feed.

@@ -19,6 +19,7 @@ use super::outbox::{FRAGMENT_BYTES_MAX, OUTBOX_BYTES_MAX};
 use super::read::{History, detach, revision_of};
 use super::table::{StreamId, Table};
 use super::watcher::Scope;
+use crate::uncreated::UNCREATED_ID;
 
 const ALL: i64 = 1 << 30;
 static VALUE: [u8; 700_000] = [0; _];
@@ -226,6 +227,20 @@ fn raised_revision_cancels_synced_watchers() {
     world.feed(ALL);
     world.catch_up(stream, ALL);
     assert_eq!(world.lines(stream), ["0@1 created", "0@0 canceled compacted 9000"]);
+}
+
+#[test]
+fn watcher_of_the_uncreated_default_gets_the_first_write_or_learns_of_a_restore() {
+    for (revision, compacted, expected) in [(1, -1, "0@2 a2"), (9000, 9000, "0@0 canceled compacted 9000")] {
+        let (mut world, stream) = World::new();
+        world.keyspace.id = UNCREATED_ID;
+        world.create(stream, &watch("a", "", 0));
+        world.keyspace = Keyspace { id: 2, revision, compacted, purged: compacted, ..Keyspace::default() };
+        world.put("a");
+        world.feed(ALL);
+        world.catch_up(stream, ALL);
+        assert_eq!(world.lines(stream), ["0@1 created", expected]);
+    }
 }
 
 #[test]

@@ -163,6 +163,12 @@ async fn full_quota_refuses_one_tenant_and_clears_by_itself() {
 async fn refused_requests_change_nothing_and_one_stream_keeps_many_leases_alive() {
     let (cluster, client) = Cluster::single_node().shards(4).etcd().start_with_groups(&[(1, &[1])]).await;
     let etcd = Etcd::new(&cluster, 1, "default");
+    // This watcher begins before the keyspace is created.
+    let create = WatchCreateRequest { key: "key".into(), ..Default::default() };
+    let request = WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
+    let mut watch = etcd.open::<WatchResponse>("/etcdserverpb.Watch/Watch", vec![request]).await.unwrap();
+    let mut next = async || timeout(WAIT, watch.message()).await.unwrap().unwrap().unwrap();
+    assert!(next().await.created);
     let too_large = (Code::InvalidArgument, "etcdserver: request is too large".to_owned());
     assert_eq!(code_and_text(etcd.put("key", vec![0; 3 * MIB / 2 + 1]).await), too_large);
     let (code, text) = code_and_text(etcd.put(vec![b'k'; 4001], vec![]).await);
@@ -173,6 +179,10 @@ async fn refused_requests_change_nothing_and_one_stream_keeps_many_leases_alive(
     let error = client.execute(Op { kind: Some(Kind::Keyspace(native)) }).await.unwrap_err();
     assert!(error.kind() == ErrorKind::Refused(Refusal::Invalid) && error.to_string().contains("reserved"));
     assert_eq!(etcd.range("key", "").await.unwrap().header.unwrap().revision, 1);
+    cluster.flotilla(&["etcd", "list"]).await.expect(0, &["no keyspaces"]);
+    etcd.put("key", vec![]).await.unwrap();
+    let revisions: Vec<_> = next().await.events.into_iter().map(|it| it.kv.unwrap().mod_revision).collect();
+    assert_eq!(revisions, [2]);
 
     // Only the even ids are granted.
     let ttl = |id: i64| if id % 2 == 0 { 600 + id } else { 0 };

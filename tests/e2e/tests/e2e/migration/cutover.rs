@@ -47,6 +47,11 @@ async fn etcd_put(cluster: &Cluster) -> (u64, u64) {
 async fn start_standby(url: &str) -> Cluster {
     let standby = Cluster::builder().nodes(2).controllers(1).shards(SHARDS).http().etcd().start().await;
     standby.join(&standby.client().await, &[(1, &[1])]).await;
+    // Reads leave the cluster empty.
+    for (path, request) in [("kv/range", json!({ "key": "aw==" })), ("maintenance/status", json!({}))] {
+        let (status, response) = standby.etcd_json(1, None, None, path, &request).await;
+        assert_eq!((status, &response["header"]["revision"]), (200, &json!("1")), "{response}");
+    }
     until_printed(&standby, &["restore", url, "--follow"], "is a standby").await;
     until_not_serving(&standby, 2).await;
     standby
