@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use flotilla_admin::keyspaces::Keyspaces;
+use flotilla_etcd_messages::DEFAULT_QUOTA_BYTES;
 use flotilla_etcd_messages::keyspace::Keyspace;
 use flotilla_etcd_messages::mvcc::Event;
 use flotilla_etcd_messages::mvcc::event::EventType;
@@ -60,8 +61,6 @@ const RETRY_TIME_MIN: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a copy starts, if the source compacts changes before its watch has delivered them.
 const STARTS_MAX: u32 = 3;
-/// The quota that a keyspace gets if none is named.
-const QUOTA_BYTES_DEFAULT: u64 = 8 << 30;
 
 /// Arguments of `flotilla etcd copy`.
 #[derive(clap::Args, Debug)]
@@ -126,7 +125,7 @@ pub async fn run(global: &GlobalArgs, args: &CopyArgs) -> Result<()> {
         tokio::spawn(read_requests(sender));
     }
     let quotas = [existing.map_or(0, |it| it.quota_bytes), status.db_size_quota.max(0).unsigned_abs()];
-    let quota = quotas.into_iter().find(|quota| *quota > 0).unwrap_or(QUOTA_BYTES_DEFAULT);
+    let quota = quotas.into_iter().find(|quota| *quota > 0).unwrap_or(DEFAULT_QUOTA_BYTES);
     let quota = args.quota.unwrap_or(quota.max(status.db_size_in_use.max(0).unsigned_abs() * 2));
 
     let mut starts = 0;

@@ -15,7 +15,9 @@ use flotilla_admin::users::{self, AccessReport};
 use flotilla_client::access::{Permission, ROOT};
 use flotilla_client::{Client, ShardConfig};
 use flotilla_etcd_messages::keyspace::failure::Reason;
-use flotilla_etcd_messages::keyspace::{Keyspace, Request, Response, SetQuotaRequest, request, response};
+use flotilla_etcd_messages::keyspace::{
+    CreateRequest, Keyspace, Request, Response, SetQuotaRequest, request, response,
+};
 use flotilla_proto::format;
 use flotilla_types::keys::{check_keyspace_name, keyspace_key};
 use flotilla_types::shard_of_key;
@@ -27,7 +29,7 @@ use crate::{GlobalArgs, connect, exit, output, units};
 
 const AFTER_HELP: &str = "\
 A keyspace is one whole etcd, with its own revisions, history, leases and quota. The keyspace `default` is \
-created at its first use. These commands need an admin, and use the gRPC port (--endpoints).
+created at its first write. These commands need an admin, and use the gRPC port (--endpoints).
 
 Examples:
   flotilla etcd create prod --quota 16GiB
@@ -115,7 +117,8 @@ pub async fn run(global: &GlobalArgs, args: EtcdArgs) -> Result<()> {
     };
     match args.command {
         EtcdCommand::Create { name, quota } => {
-            report(&name, keyspaces.create(&name, quota.unwrap_or(0), None).await?, "was created with")?;
+            let options = CreateRequest { quota_bytes: quota.unwrap_or(0), ..CreateRequest::default() };
+            report(&name, keyspaces.create(&name, options).await?, "was created with")?;
             Box::pin(report_grants(&client, &name)).await;
             Ok(())
         }
@@ -139,7 +142,7 @@ fn list(global: &GlobalArgs, keyspaces: &[Keyspace], config: &ShardConfig) -> Re
         return output::json(&json!({ "keyspaces": keyspaces }));
     }
     if keyspaces.is_empty() {
-        return output::line("no keyspaces; `default` is created at its first use");
+        return output::line("no keyspaces; `default` is created at its first write");
     }
     let mut rows =
         table(["keyspace", "state", ">size", ">quota", ">keys", ">leases", ">revision", ">shard", ">group"]);
@@ -236,7 +239,7 @@ fn accepted(name: &str, response: Response) -> Result<(Keyspace, Option<response
 fn state(keyspace: &Keyspace) -> &'static str {
     match keyspace {
         Keyspace { is_importing: true, .. } => "copying",
-        Keyspace { bytes, quota_bytes, .. } if bytes >= quota_bytes => "full",
+        _ if keyspace.is_full() => "full",
         _ => "open",
     }
 }

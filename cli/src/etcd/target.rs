@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use bytes::Bytes;
 use flotilla_admin::keyspaces::Keyspaces;
-use flotilla_etcd_messages::keyspace::failure::Reason;
 use flotilla_etcd_messages::keyspace::request::Kind;
 use flotilla_etcd_messages::keyspace::{
     CreateRequest, FinishImportRequest, ImportRequest, Keyspace, Lease, LeasesRequest, PageRequest, Request,
@@ -43,11 +42,13 @@ impl Target {
         revision: i64,
         replaces: Option<u64>,
     ) -> Result<Self> {
-        let random = [rand::random::<u64>().max(1), rand::random::<u64>()];
-        let generation = random.into_iter().flat_map(u64::to_be_bytes).collect();
-        let create = CreateRequest { generation, quota_bytes, import_revision: Some(revision), replaces };
-        let request = Request { kind: Some(Kind::Create(create)), is_copy: false };
-        let state = accepted(name, keyspaces.write(name, request).await?)?.0;
+        let options = CreateRequest {
+            generation: Bytes::new(),
+            quota_bytes,
+            import_revision: Some(revision),
+            replaces,
+        };
+        let state = accepted(name, keyspaces.create(name, options).await?)?.0;
         Ok(Self { keyspaces: keyspaces.clone(), state, batch: ImportRequest::default(), batch_bytes: 0 })
     }
 
@@ -73,12 +74,7 @@ impl Target {
 
     /// Removes a lease that the source no longer has.
     pub async fn revoke(&mut self, id: i64) -> Result<()> {
-        let mut response = self.write(Kind::Revoke(LeaseRevokeRequest { id })).await?;
-        // This may be a repeated request.
-        if matches!(&response.kind, Some(response::Kind::Failure(it)) if it.reason() == Reason::LeaseNotFound)
-        {
-            response.kind = None;
-        }
+        let response = self.write(Kind::Revoke(LeaseRevokeRequest { id })).await?;
         self.accept(response).map(drop)
     }
 

@@ -14,8 +14,8 @@ use flotilla_env::net::ConnectionClass;
 use flotilla_env::{Backoff, Environment};
 use flotilla_etcd_messages::keyspace::request::Kind;
 use flotilla_etcd_messages::keyspace::{
-    CallRequest, CreateRequest, DeleteRequest, Empty, GetTrafficRequest, GetTrafficResponse, Keyspace,
-    ListRequest, ListResponse, Request, Response, Traffic, response,
+    CallRequest, CreateRequest, DeleteRequest, Empty, Keyspace, ListRequest, ListResponse, Request, Response,
+    response,
 };
 use flotilla_proto::REASON_METADATA;
 use flotilla_proto::identity::with_identity;
@@ -31,7 +31,6 @@ use tonic_prost::ProstCodec;
 const LIST: &str = "/flotilla.etcd.v1.KeyspaceService/List";
 const READ: &str = "/flotilla.etcd.v1.KeyspaceService/Read";
 const WRITE: &str = "/flotilla.etcd.v1.KeyspaceService/Write";
-const GET_TRAFFIC: &str = "/flotilla.etcd.v1.KeyspaceService/GetTraffic";
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
 /// A client of the keyspace service. Its clones share the choice of the node.
@@ -102,16 +101,6 @@ impl Keyspaces {
         }
     }
 
-    /// Asks the node at `address`, once, for the traffic that its gateway has served since it started.
-    ///
-    /// # Errors
-    /// Returns the status of the node or of the transport.
-    pub async fn traffic(&self, address: &str) -> Result<Vec<Traffic>, Status> {
-        let response: GetTrafficResponse =
-            self.attempt(address, GET_TRAFFIC, GetTrafficRequest {}, self.timeout).await?;
-        Ok(response.keyspaces)
-    }
-
     /// Runs a request that changes nothing. A `Failure` is part of the response.
     ///
     /// # Errors
@@ -123,22 +112,20 @@ impl Keyspaces {
 
     /// Runs a request that changes the keyspace. A `Failure` is part of the response.
     ///
-    /// After an attempt without a reply, only a request that is safe to repeat is sent again: `create`,
-    /// `delete`, `set_quota`, `import`, `finish_import` and the `revoke` of a copy.
+    /// After an attempt without a reply, only a request that names the keyspace's id is sent again: `delete`,
+    /// `import` and `finish_import`. Any other reaches at most one node, whose write id covers all retries.
+    /// Otherwise a paused node could apply its copy after this call has succeeded, and undo a later write.
     ///
     /// # Errors
     /// See the [common errors](Self#common-errors).
     pub async fn write(&self, name: &str, request: Request) -> Result<Response, ClientError> {
         let effect = match request.kind {
-            Some(
-                Kind::Create(_)
-                | Kind::Delete(_)
-                | Kind::SetQuota(_)
-                | Kind::Import(_)
-                | Kind::FinishImport(_),
-            ) => Effect::IdempotentWrite,
-            Some(Kind::Revoke(_)) if request.is_copy => Effect::IdempotentWrite,
-            _ => Effect::Write,
+            Some(Kind::Delete(_) | Kind::Import(_) | Kind::FinishImport(_)) => Effect::IdempotentWrite,
+            _ => {
+                // The only attempt goes to the node that answers this read.
+                self.describe(name).await?;
+                Effect::Write
+            }
         };
         let request = CallRequest { name: name.to_owned(), request: Some(request) };
         self.call(WRITE, request, effect, &format!("the write to keyspace {name}")).await
@@ -154,21 +141,13 @@ impl Keyspaces {
         Ok(response.keyspace.map(|keyspace| Keyspace { name: name.to_owned(), ..keyspace }))
     }
 
-    /// Creates a keyspace. A `quota_bytes` of 0 means the default. With `import_revision`, the keyspace
-    /// starts to import a source at that revision. If the name is taken, the response has a `Failure`.
+    /// Creates a keyspace with `options` and a new generation. If the name is taken, the response has a
+    /// `Failure`.
     ///
     /// # Errors
     /// See the [common errors](Self#common-errors).
-    pub async fn create(
-        &self,
-        name: &str,
-        quota_bytes: u64,
-        import_revision: Option<i64>,
-    ) -> Result<Response, ClientError> {
-        let random = [self.env.random.next_u64().max(1), self.env.random.next_u64()];
-        let generation = random.into_iter().flat_map(u64::to_be_bytes).collect();
-        let create = CreateRequest { generation, quota_bytes, import_revision, replaces: None };
-        self.write(name, Request { kind: Some(Kind::Create(create)), is_copy: false }).await
+    pub async fn create(&self, name: &str, options: CreateRequest) -> Result<Response, ClientError> {
+        self.write(name, Request::create(options, || self.env.random.next_u64())).await
     }
 
     /// Deletes the keyspace with all its data, if it has the id `id`. After this call, no keyspace has it.
@@ -214,8 +193,8 @@ impl Keyspaces {
                 break;
             }
             // A node that hangs must leave time for another.
-            let timeout =
-                if self.addresses.len() == 1 { remaining() } else { remaining().min(self.timeout / 2) };
+            let has_other = self.addresses.len() > 1 && effect != Effect::Write;
+            let timeout = if has_other { remaining().min(self.timeout / 2) } else { remaining() };
             let address = &self.addresses[index];
             let status = match self.attempt(address, path, request.clone(), timeout).await {
                 Ok(response) => {
@@ -303,4 +282,70 @@ fn final_error(failure: &EndpointError, status: &Status) -> Option<ClientError> 
 
 fn refusal(code: AdminCode, message: String) -> ClientError {
     ClientError::Admin { code, message }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{Ready, ready};
+    use std::task::{Context, Poll};
+
+    use flotilla_env::net::{CallError, GrpcService, Network, NetworkError};
+    use flotilla_etcd_messages::keyspace::SetQuotaRequest;
+    use parking_lot::Mutex;
+    use tonic::body::Body;
+    use tonic::codegen::{Service, http};
+
+    use super::*;
+
+    /// Records the calls to three nodes. Node `a` times out, `b` answers only reads, and `c` all calls.
+    #[derive(Clone, Default)]
+    struct Nodes {
+        address: String,
+        calls: Arc<Mutex<Vec<String>>>,
+    }
+
+    impl Network for Nodes {
+        fn connect(&self, address: &str, _: ConnectionClass) -> Result<GrpcService, NetworkError> {
+            Ok(GrpcService::new(Self { address: address.to_owned(), calls: self.calls.clone() }))
+        }
+    }
+
+    impl Service<http::Request<Body>> for Nodes {
+        type Response = http::Response<Body>;
+        type Error = CallError;
+        type Future = Ready<Result<Self::Response, CallError>>;
+
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), CallError>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+            let method = if request.uri().path() == READ { "read" } else { "write" };
+            self.calls.lock().push(format!("{method} {}", self.address));
+            let empty_message = Body::new("\0".repeat(5));
+            ready(Ok(match (self.address.as_str(), method) {
+                ("c", _) | ("b", "read") => Status::ok("").into_http::<Body>().map(|_| empty_message),
+                _ => Status::deadline_exceeded("the node is paused").into_http(),
+            }))
+        }
+    }
+
+    #[tokio::test]
+    async fn write_that_could_undo_a_later_one_reaches_only_one_node() {
+        let nodes = Nodes::default();
+        let env = Environment { network: Arc::new(nodes.clone()), ..Environment::real() };
+        let addresses = ["a", "b", "c"].map(String::from).into();
+        let keyspaces = Keyspaces::new(env, addresses, None, Duration::from_secs(120));
+        let calls = || std::mem::take(&mut *nodes.calls.lock());
+
+        let created = keyspaces.create("shop", CreateRequest::default()).await;
+        assert!(matches!(created, Err(ClientError::Unknown { .. })), "{created:?}");
+        assert_eq!(calls(), ["read a", "read b", "write b"]);
+        let kind = Some(Kind::SetQuota(SetQuotaRequest { quota_bytes: 1 }));
+        let changed = keyspaces.write("shop", Request { kind, is_copy: true }).await;
+        assert!(matches!(changed, Err(ClientError::Unknown { .. })), "{changed:?}");
+        assert_eq!(calls(), ["read b", "write b"]);
+        keyspaces.delete("shop", 1).await.expect("a deletion names its id, and so is repeated");
+        assert_eq!(calls(), ["write b", "write c"]);
+    }
 }

@@ -2,10 +2,7 @@
 
 use bytes::Bytes;
 use flotilla_etcd_messages::keyspace::request::Kind;
-use flotilla_etcd_messages::keyspace::{
-    CallRequest, GetTrafficRequest, GetTrafficResponse, Keyspace, ListRequest, ListResponse, Request,
-    Response,
-};
+use flotilla_etcd_messages::keyspace::{CallRequest, Keyspace, ListRequest, ListResponse, Request, Response};
 use flotilla_gateway::{Call, Error, Reason};
 use flotilla_keyspace::Effect;
 use flotilla_server::auth::audit;
@@ -75,15 +72,5 @@ impl EtcdServer {
             audit::outcome(reason.as_str_name());
         }
         Ok(response)
-    }
-
-    #[expect(clippy::unused_async, reason = "the table of methods takes futures")]
-    pub(crate) async fn admin_traffic(
-        &self,
-        call: &Call,
-        _: GetTrafficRequest,
-    ) -> Result<GetTrafficResponse, Status> {
-        call.caller.check_admin()?;
-        Ok(GetTrafficResponse { keyspaces: self.traffic() })
     }
 }

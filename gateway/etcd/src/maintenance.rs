@@ -1,6 +1,5 @@
 //! The Maintenance and Cluster services. The members are the nodes that serve the etcd API.
 
-use flotilla_etcd_messages::keyspace::Keyspace;
 use flotilla_etcd_messages::rpc::alarm_request::AlarmAction;
 use flotilla_etcd_messages::rpc::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, Member,
@@ -17,10 +16,6 @@ use crate::tenant::Tenant;
 /// The version of etcd that clients see. Below 3.5.13, Kubernetes serves no consistent list from its cache.
 pub(crate) const VERSION: &str = "3.5.30";
 
-fn is_full(keyspace: &Keyspace) -> bool {
-    keyspace.bytes >= keyspace.quota_bytes
-}
-
 fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
@@ -29,7 +24,7 @@ impl EtcdServer {
     pub(crate) async fn status(&self, tenant: &Tenant, _: StatusRequest) -> Result<StatusResponse, Status> {
         let keyspace = self.describe(tenant, Consistency::Linearizable).await?;
         let header = self.header(&keyspace);
-        let alarm = is_full(&keyspace).then(|| format!("memberID:{} alarm:NOSPACE ", header.member_id));
+        let alarm = keyspace.is_full().then(|| format!("memberID:{} alarm:NOSPACE ", header.member_id));
         // Unlike the index of its group's log, the revision never falls when the shard moves.
         let index = keyspace.revision.unsigned_abs();
         Ok(StatusResponse {
@@ -92,7 +87,7 @@ impl EtcdServer {
         let header = self.header(&keyspace);
         let is_listed = request.action() == AlarmAction::Get
             && request.alarm() != AlarmType::Corrupt
-            && is_full(&keyspace);
+            && keyspace.is_full();
         let alarm = AlarmMember { member_id: header.member_id, alarm: AlarmType::Nospace.into() };
         Ok(AlarmResponse { header: Some(header), alarms: is_listed.then_some(alarm).into_iter().collect() })
     }

@@ -48,12 +48,8 @@ impl EtcdServer {
         &self.0.metrics
     }
 
-    /// Returns what this node has served of each keyspace, in the order of their names.
-    pub fn traffic(&self) -> Vec<Traffic> {
-        self.0.traffic.snapshot()
-    }
-
-    /// Returns a function like [`Self::traffic`] that does not keep the gateway alive.
+    /// Returns a function that reports what this node has served of each keyspace, in the order of their
+    /// names. It does not keep the gateway alive.
     pub fn traffic_reader(&self) -> Arc<dyn Fn() -> Vec<Traffic> + Send + Sync> {
         let table = self.0.traffic.clone();
         Arc::new(move || table.snapshot())

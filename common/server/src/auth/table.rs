@@ -82,10 +82,7 @@ pub const RPCS: &[(&str, Methods)] = &[
     ("flotilla.export.v1.ExportService", &[(User, &["Begin", "Read", "Renew"]), (Node, &["Step"])]),
     ("flotilla.freeze.v1.FreezeService", &[(Admin, &["Thaw"]), (Node, &["Step", "Cut"])]),
     ("flotilla.redis.v1.RedisService", &[(Node, &["Deliver", "Count", "Clients", "Forward"])]),
-    (
-        "flotilla.etcd.v1.KeyspaceService",
-        &[(AdminRead, &["List", "Read", "GetTraffic"]), (Admin, &["Write"])],
-    ),
+    ("flotilla.etcd.v1.KeyspaceService", &[(AdminRead, &["List", "Read"]), (Admin, &["Write"])]),
     ("flotilla.restore.v1.RestoreService", &[(Admin, &["Run"]), (Node, &["Step", "ReadFile"])]),
     (
         "flotilla.recovery.v1.RecoveryService",

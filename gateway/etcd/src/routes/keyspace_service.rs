@@ -47,7 +47,6 @@ async fn serve(server: EtcdServer, request: Request) -> Result<Response, Status>
         Some("List") => reply(server.admin_list(&call, decode(request)?).await?),
         Some("Read") => reply(server.admin_read(&call, decode(request)?).await?),
         Some("Write") => reply(server.admin_write(&call, decode(request)?).await?),
-        Some("GetTraffic") => reply(server.admin_traffic(&call, decode(request)?).await?),
         _ => return Err(Status::unimplemented("")),
     };
     Format::Grpc.unary(reply).await

@@ -85,7 +85,6 @@ fn expected_ranks() -> BTreeMap<String, Rank> {
         ("/flotilla.etcd.v1.KeyspaceService/List", Rank::Admin),
         ("/flotilla.etcd.v1.KeyspaceService/Read", Rank::Admin),
         ("/flotilla.etcd.v1.KeyspaceService/Write", Rank::Admin),
-        ("/flotilla.etcd.v1.KeyspaceService/GetTraffic", Rank::Admin),
         ("/grpc.health.v1.Health/Watch", Rank::User),
         ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Rank::User),
         ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Rank::User),
