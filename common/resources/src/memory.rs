@@ -50,7 +50,7 @@ pub enum Share {
     GatewayWrites,
     /// The replies that the node's replicas are passing to its gateway.
     GatewayReads,
-    /// The Lua VMs, and the Redis commands on many elements, which wait for it with a timeout.
+    /// The Lua VMs, and the Redis commands on many elements and etcd ranges, which wait with a timeout.
     Scripts,
     /// The cached pages of Redis collections.
     PageCache,
@@ -101,6 +101,7 @@ impl Share {
             Self::Transactions => Some(ResourceKind::TransactionBytes),
             Self::LockWaits => Some(ResourceKind::LockWaiterBytes),
             Self::ThawWaits => Some(ResourceKind::ThawWaiterBytes),
+            Self::Scripts => Some(ResourceKind::RangeBytes),
             Self::Polls => Some(ResourceKind::PollBytes),
             _ => None,
         }

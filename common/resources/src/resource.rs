@@ -186,6 +186,19 @@ impl Resource {
         Ok(Permit { _charge: Some(self.charge(&mut users, account, amount, capacity)), ..Permit::default() })
     }
 
+    /// Like [`Self::try_charge`], but never exceeds the share: it takes what is left of that, up to `most`,
+    /// and also returns the amount. Returns `None` if less than `least` is left.
+    pub fn try_charge_between(&self, account: Account, least: usize, most: usize) -> Option<(Permit, usize)> {
+        if account == UNMETERED {
+            return Some((Permit::default(), most));
+        }
+        let mut users = self.0.users.lock();
+        let usage = Usage::of(&users.ledger, account, self.capacity() as u64);
+        let amount = most.min(usage.share.saturating_sub(usage.held) as usize);
+        let charge = (amount >= least).then(|| self.charge(&mut users, account, amount, self.capacity()))?;
+        Some((Permit { _charge: Some(charge), ..Permit::default() }, amount))
+    }
+
     /// Takes `amount` for `account` even beyond the limits, because it is in use already.
     pub fn force_acquire(&self, account: Account, amount: usize) -> Permit {
         let is_counted = self.0.kind.is_some() && account != UNMETERED;

@@ -288,6 +288,7 @@ fn resource_of(kind: ResourceKind, budget: &MemoryBudget) -> Resource {
         | ResourceKind::TransactionBytes
         | ResourceKind::LockWaiterBytes
         | ResourceKind::ThawWaiterBytes
+        | ResourceKind::RangeBytes
         | ResourceKind::Sessions
         | ResourceKind::IdempotencyBytes
         | ResourceKind::PreparedTransactions => 0,

@@ -49,6 +49,8 @@ pub enum ResourceKind {
     LockWaiterBytes,
     /// The writes that wait on a node for the end of a freeze or of a key reservation, and the reserved keys.
     ThawWaiterBytes,
+    /// The large etcd ranges that a node is reading or sending.
+    RangeBytes,
     /// The slow scripts that a node runs.
     ScriptThreads,
     /// A shard's sessions.

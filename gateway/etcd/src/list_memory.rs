@@ -3,11 +3,15 @@
 //! A range is one message, which may be far larger than what a connection may hold. It therefore takes from
 //! [`Share::Scripts`], like a Redis command on many elements. A range that finds the pool full releases what
 //! it has before it waits, so ranges never wait for each other in a cycle.
+//!
+//! The ranges of one user stay within its [share](shares) of the pool, so that a tenant whose clients read
+//! slowly delays only itself.
 
 use bytes::Bytes;
 use flotilla_gateway::{Call, Error, Reason};
 use flotilla_resources::memory::{MemoryBudget, Share};
 use flotilla_resources::resource::{Permit, Resource};
+use flotilla_types::shares::{self, Account, UNMETERED};
 use tokio::time::timeout_at;
 use tonic::{Code, Status};
 
@@ -22,6 +26,7 @@ const JSON_COPIES: usize = 4;
 pub(crate) struct ListMemory<'a> {
     pool: &'a Resource,
     call: &'a Call,
+    account: Account,
     copies: usize,
     permits: Vec<Permit>,
     /// The amount of `permits`.
@@ -38,6 +43,7 @@ impl<'a> ListMemory<'a> {
         Self {
             pool: budget.pool(Share::Scripts),
             call,
+            account: call.caller.account(),
             copies,
             permits: Vec::new(),
             held: 0,
@@ -50,15 +56,19 @@ impl<'a> ListMemory<'a> {
     /// Fails if the range exceeds the limit.
     pub fn grow_to(&mut self, bytes: usize) -> Result<bool, Status> {
         let needed = bytes * self.copies;
-        if needed > self.pool.capacity() {
+        let limit = match self.account {
+            UNMETERED => self.pool.capacity(),
+            _ => shares::share(self.pool.capacity() as u64, 0) as usize,
+        };
+        if needed > limit {
             let message = format!(
                 "the range exceeds this node's limit of {} MiB for one response: read it in parts, with a limit",
-                (self.pool.capacity() / self.copies) >> 20
+                (limit / self.copies) >> 20
             );
             return Err(error::refused(Code::InvalidArgument, message));
         }
         if needed > self.held {
-            let Ok(permit) = self.pool.try_acquire(self.call.caller.account(), needed - self.held) else {
+            let Ok(permit) = self.pool.try_acquire(self.account, needed - self.held) else {
                 self.wanted = needed;
                 return Ok(false);
             };
@@ -69,20 +79,35 @@ impl<'a> ListMemory<'a> {
         Ok(true)
     }
 
-    /// Releases the memory. If the pool was full, it waits for four times what the range has needed so
-    /// far, but for more than half of the pool only if the range has needed that.
+    /// Releases the memory. If the pool or the user's share was full, it waits for more.
     pub async fn restart(&mut self) -> Result<(), Status> {
         self.permits.clear();
+        self.held = 0;
         self.needed = 0;
         let wanted = std::mem::take(&mut self.wanted);
-        self.held = (wanted * 4).min(self.pool.capacity() / 2).max(wanted);
-        if self.held > 0 {
-            let permit = self.pool.acquire(self.call.caller.account(), self.held);
-            let message = "the node has no memory for another large range: read fewer at a time, and retry";
+        if wanted > 0 {
+            let message = "the node has no memory for another large range of this user: read fewer at a time, \
+                           and retry";
             let overloaded = |_| error::of_gateway(Error::new(Reason::Overloaded, message));
-            self.permits.push(Box::pin(timeout_at(self.call.deadline(), permit)).await.map_err(overloaded)?);
+            Box::pin(timeout_at(self.call.deadline(), self.reserve(wanted))).await.map_err(overloaded)?;
         }
         Ok(())
+    }
+
+    /// Waits for `wanted`. It takes up to four times as much, within the user's share and half of the pool.
+    async fn reserve(&mut self, wanted: usize) {
+        let pool = self.pool;
+        let most = (wanted * 4).min(pool.capacity() / 2).max(wanted);
+        let (charge, amount) = loop {
+            let released = pool.released();
+            match pool.try_charge_between(self.account, wanted, most) {
+                Some(charged) => break charged,
+                None => released.await,
+            }
+        };
+        // The charge is dropped first, because only the other permit wakes the ranges that wait.
+        self.permits = vec![charge, pool.acquire(UNMETERED, amount).await];
+        self.held = amount;
     }
 
     /// Keeps the memory that the range takes until `field` of the response is dropped.
@@ -98,7 +123,7 @@ impl<'a> ListMemory<'a> {
         }
         if self.needed < self.held {
             // A permit cannot shrink. The new one comes first, so that no one else takes its amount.
-            self.permits = vec![self.pool.force_acquire(self.call.caller.account(), self.needed)];
+            self.permits = vec![self.pool.force_acquire(self.account, self.needed)];
         }
         if !self.permits.is_empty() {
             *field = Bytes::from_owner(Counted { field: std::mem::take(field), _permits: self.permits });
@@ -137,6 +162,30 @@ mod tests {
         assert!(refusal.message().contains("256 MiB"), "{refusal}");
         drop(second);
         assert_eq!(used(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_ranges_of_one_user_delay_only_that_user() {
+        let budget = MemoryBudget::default();
+        let pool = budget.pool(Share::Scripts);
+        let quota = ClientQuota::standalone();
+        let call = Call { caller: Caller::unrestricted(), quota, deadline: None, holder: None };
+        let [mut unread, mut filler, mut late, mut other] =
+            [1, 1, 1, 2].map(|account| ListMemory { account, ..ListMemory::new(&budget, &call, false) });
+        let refusal = unread.grow_to(112 * MIB + 1).expect_err("more than a share");
+        assert!(refusal.message().contains("112 MiB"), "{refusal}");
+        assert_eq!((unread.grow_to(92 * MIB).ok(), filler.grow_to(20 * MIB).ok()), (Some(true), Some(true)));
+        let mut field = Bytes::from_static(b"key");
+        unread.attach(&mut field);
+        assert_eq!(late.grow_to(10 * MIB).ok(), Some(false));
+        let mut restart = Box::pin(late.restart());
+        assert!(restart.as_mut().now_or_never().is_none());
+        assert_eq!(other.grow_to(50 * MIB).ok(), Some(true));
+        drop((other, filler));
+        restart.await.expect("a part of the share is free");
+        assert_eq!((pool.held_by(1), pool.used()), (224 * MIB, 224 * MIB));
+        drop((late, field));
+        assert_eq!((pool.held_by(1), pool.used()), (0, 0));
     }
 
     #[tokio::test(start_paused = true)]
