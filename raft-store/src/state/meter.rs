@@ -19,6 +19,8 @@ const INLINE_BYTES_MAX: usize = 2 * 1024 * 1024;
 const INLINE_TIME_MAX: Duration = Duration::from_millis(20);
 /// What a point read may read while apply waits for it. It fits any single row.
 const POINT_READ_BYTES_MAX: usize = 12 * 1024 * 1024;
+/// The most gets of a point read. Those of a few keys or of a short backlog of changes stay below it.
+const POINT_READ_GETS_MAX: u32 = 4096;
 /// The number of reads and commands between two checks of the clock.
 const STEPS_PER_TIME_CHECK: u32 = 32;
 
@@ -27,7 +29,7 @@ const STEPS_PER_TIME_CHECK: u32 = 32;
 pub(crate) enum Execution {
     /// The work runs on an async worker thread, and is interrupted if it is expensive.
     Inline,
-    /// The work is a query for which apply waits, and is interrupted if it reads several large values.
+    /// The work is a query for which apply waits. It is interrupted if it gets many or several large values.
     PointRead,
     /// The work is only counted.
     Unlimited,
@@ -40,6 +42,7 @@ pub(crate) struct MeteredReader<'a> {
     execution: Execution,
     bytes: Cell<usize>,
     steps: Cell<u32>,
+    gets: Cell<u32>,
     /// When inline work must end. `None` if the reader is not inline.
     deadline: Cell<Option<Instant>>,
     is_late: Cell<bool>,
@@ -53,6 +56,7 @@ impl<'a> MeteredReader<'a> {
             execution,
             bytes: Cell::new(0),
             steps: Cell::new(0),
+            gets: Cell::new(0),
             deadline: Cell::new((execution == Execution::Inline).then(|| Instant::now() + INLINE_TIME_MAX)),
             is_late: Cell::new(false),
             is_interrupted: Cell::new(false),
@@ -102,6 +106,14 @@ impl<'a> MeteredReader<'a> {
         result
     }
 
+    fn add_get(&self, bytes: usize) -> Result<(), EngineError> {
+        self.gets.set(self.gets.get().saturating_add(1));
+        if self.execution == Execution::PointRead && self.gets.get() > POINT_READ_GETS_MAX {
+            return Err(self.interrupt());
+        }
+        self.add(bytes)
+    }
+
     fn interrupt(&self) -> EngineError {
         self.is_interrupted.set(true);
         EngineError::new("run on an async worker thread", "the work is too expensive")
@@ -111,7 +123,7 @@ impl<'a> MeteredReader<'a> {
 impl Reader for MeteredReader<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let value = self.inner.get(key)?;
-        self.add(value.as_ref().map_or(0, Bytes::len))?;
+        self.add_get(value.as_ref().map_or(0, Bytes::len))?;
         Ok(value)
     }
 
@@ -121,7 +133,7 @@ impl Reader for MeteredReader<'_> {
             bytes = value.len();
             visit(value);
         })?;
-        self.add(bytes)
+        self.add_get(bytes)
     }
 
     fn scan<'b>(&'b self, start: &[u8], end: &[u8]) -> KvPairs<'b> {
@@ -146,5 +158,32 @@ impl Reader for MeteredReader<'_> {
             visit(key, value)
         })?;
         self.add(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct NoRows;
+
+    impl Reader for NoRows {
+        fn get(&self, _: &[u8]) -> Result<Option<Bytes>, EngineError> {
+            Ok(None)
+        }
+
+        fn scan<'a>(&'a self, _: &[u8], _: &[u8]) -> KvPairs<'a> {
+            Box::new(std::iter::empty())
+        }
+    }
+
+    #[test]
+    fn only_a_point_read_is_interrupted_after_many_gets() {
+        for execution in [Execution::PointRead, Execution::Unlimited] {
+            let reader = MeteredReader::new(&NoRows, execution);
+            assert!((0..POINT_READ_GETS_MAX).all(|_| reader.get(b"key").is_ok()));
+            let is_refused = reader.get_with(b"key", &mut |_| {}).is_err();
+            assert_eq!([is_refused, reader.is_interrupted()], [execution == Execution::PointRead; 2]);
+        }
     }
 }

@@ -13,7 +13,7 @@ use flotilla_raft_store::{Group, blocking};
 use flotilla_server::quota::{ClientQuota, MemoryPermit, ReadPath};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{Query, QueryResult};
-use flotilla_types::{GroupId, PerformanceHints, StateMachine};
+use flotilla_types::{GroupId, PerformanceHints};
 use futures::future::BoxFuture;
 
 use super::command_handler::CommandHandler;
@@ -23,8 +23,6 @@ use super::reply::{read_refusal, wrong_leader};
 const RETRY_AFTER_MS: u64 = 100;
 /// What the reply to a transaction that reads and writes counts as until its size is known.
 const TXN_REPLY_BYTES: usize = 16 * 1024;
-/// The most revisions of an etcd keyspace whose events are read while apply waits. Each takes a get.
-const POINT_READ_REVISIONS_MAX: i64 = 256;
 
 /// Runs a read against the applied state of `group`.
 pub(super) async fn read_local(
@@ -86,30 +84,6 @@ fn is_keyspace_get(query: &Query) -> bool {
         Some(keyspace::request::Kind::Lease(lease)) => !lease.keys,
         kind => matches!(kind, Some(keyspace::request::Kind::Describe(_))),
     }
-}
-
-/// Returns whether `query` reads the events of an etcd keyspace from far behind its revision, or the rest of
-/// a large revision. That may take thousands of gets, but has no scan that would interrupt a point read.
-/// `read` runs a query.
-fn is_long_history_read(query: &Query, read: impl FnOnce(Query) -> Option<QueryResult>) -> bool {
-    use keyspace::request::Kind::{Describe, Events};
-    use prost::Message;
-
-    let Query::Keyspace { shard, key, request, now_ms } = query else { return false };
-    let Ok(Some(Events(events))) = keyspace::Request::decode(request.clone()).map(|request| request.kind)
-    else {
-        return false;
-    };
-    let from = events.from.unwrap_or_default();
-    if from.sub != 0 {
-        return true;
-    }
-    let describe = keyspace::Request { kind: Some(Describe(keyspace::Empty {})), is_copy: false };
-    let request = describe.encode_to_vec().into();
-    let query = Query::Keyspace { shard: *shard, key: key.clone(), request, now_ms: *now_ms };
-    let Some(QueryResult::Reply(reply)) = read(query) else { return false };
-    let state = reply.value.and_then(|value| keyspace::Response::decode(value).ok()?.keyspace);
-    state.is_some_and(|state| state.revision.saturating_sub(from.revision) >= POINT_READ_REVISIONS_MAX)
 }
 
 fn attempt_inline(
@@ -193,23 +167,10 @@ fn attempt(
     let is_queued_range =
         path == ReadPath::Queued && matches!(query, Query::Keyspace { .. }) && !is_keyspace_get(&query);
     let is_get = reads_by_key(&query) && !is_queued_range;
-    let is_long = is_long_history_read(&query, |query| match source {
-        Source::Memory => group.read_from_memory(query).map(|(result, _)| result),
-        Source::MemoryOrDisk => group.read_local_metered(query).ok().map(|(result, _)| result),
-    });
     let read = match source {
-        Source::Memory if is_long => None,
         Source::Memory => group.read_from_memory(query),
         Source::MemoryOrDisk => {
-            let on_snapshot =
-                || group.with_scan_view(|machine, rows| machine.query(rows, query.clone()).ok());
-            // A real failure happens again in the ordinary read, which reports it.
-            Some(match is_long.then(on_snapshot).flatten() {
-                Some(result) => (result, 0),
-                None => {
-                    group.read_local_metered(query).map_err(|error| read_refusal(group.id().gid, error))?
-                }
-            })
+            Some(group.read_local_metered(query).map_err(|error| read_refusal(group.id().gid, error))?)
         }
     };
     let Some((mut result, read_bytes)) = read else { return Ok(Attempt::MustQueue(0)) };
@@ -286,25 +247,6 @@ mod tests {
         let rows = vec![ScanRow { key: "k".into(), ..ScanRow::default() }; 100];
         let page = ScanPage { rows, ..ScanPage::default() };
         assert!(page_bytes(&page) > 100 * size_of::<ScanRow>());
-    }
-
-    #[test]
-    fn events_far_from_the_latest_revision_or_within_one_are_no_point_read() {
-        use prost::Message;
-
-        let state = keyspace::Keyspace { revision: 1000, ..keyspace::Keyspace::default() };
-        let value = keyspace::Response { keyspace: Some(state), kind: None }.encode_to_vec();
-        let reply = Reply { value: Some(value.into()), ..Reply::ok() };
-        let is_long = |(revision, sub)| {
-            let from = Some(keyspace::Position { revision, sub });
-            let events = keyspace::EventsRequest { from, ..keyspace::EventsRequest::default() };
-            let kind = Some(keyspace::request::Kind::Events(events));
-            let request = keyspace::Request { kind, is_copy: false }.encode_to_vec().into();
-            let shard = flotilla_types::ShardId(0);
-            let query = Query::Keyspace { shard, key: Bytes::new(), request, now_ms: 0 };
-            is_long_history_read(&query, |_| Some(QueryResult::Reply(reply.clone())))
-        };
-        assert_eq!([(1001, 0), (745, 0), (744, 0), (1000, 1)].map(is_long), [false, false, true, true]);
     }
 
     #[tokio::test(start_paused = true)]
