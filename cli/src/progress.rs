@@ -5,7 +5,9 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use flotilla_proto::format;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use rustix::process::getpgrp;
+use rustix::termios::tcgetpgrp;
 
 use crate::output;
 
@@ -66,7 +68,12 @@ impl Progress {
 
     fn new(bar: ProgressBar, template: &str) -> Self {
         bar.set_style(ProgressStyle::with_template(template).expect("the templates above are well formed"));
-        let terminal = std::io::stderr().is_terminal();
+        // A background job would draw over the shell's prompt.
+        let is_background = tcgetpgrp(std::io::stderr()).is_ok_and(|foreground| foreground != getpgrp());
+        let terminal = std::io::stderr().is_terminal() && !is_background;
+        if !terminal {
+            bar.set_draw_target(ProgressDrawTarget::hidden());
+        }
         Self {
             bar,
             terminal,
