@@ -16,8 +16,18 @@ use crate::state::{Phase, Pulling};
 use crate::state_machine::ShardKv;
 
 /// The maximum number of shards whose expiry the leader attends to at a time: those whose next key expires
-/// first. The leader compares all actions whenever one changes, so there must not be thousands.
+/// first, and as many more for the deadlines of etcd keyspaces. The leader compares all actions whenever one
+/// changes, so there must not be thousands.
 const EXPIRING_SHARDS_MAX: usize = 64;
+
+/// Keeps the [`EXPIRING_SHARDS_MAX`] `shards` with the earliest deadlines, and returns the others.
+fn keep_earliest(shards: &mut Vec<ShardId>, deadline_ms: impl Fn(ShardId) -> u64) -> Vec<ShardId> {
+    if shards.len() <= EXPIRING_SHARDS_MAX {
+        return Vec::new();
+    }
+    shards.select_nth_unstable_by_key(EXPIRING_SHARDS_MAX, |shard| (deadline_ms(*shard), *shard));
+    shards.split_off(EXPIRING_SHARDS_MAX)
+}
 /// How many pulls of one config and source [`ShardKv::first_actions`] lists before their first chunk.
 const WAITING_PULLS_MAX: usize = 64;
 
@@ -157,11 +167,11 @@ impl ShardKv {
             .map(|(&(config, shard), &from)| Action::DeleteAtSource { shard, config, from });
         let expiring = self.expiring.iter().filter(|shard| self.state(**shard).is_serving());
         let mut expiring: Vec<ShardId> = expiring.copied().collect();
-        if expiring.len() > EXPIRING_SHARDS_MAX {
-            expiring
-                .select_nth_unstable_by_key(EXPIRING_SHARDS_MAX, |id| (self.state(*id).next_expiry_ms, *id));
-            expiring.truncate(EXPIRING_SHARDS_MAX);
-        }
+        // Leases must not wait until the chosen shards have removed their backlogs of expired keys.
+        let mut others = keep_earliest(&mut expiring, |shard| self.state(shard).next_expiry_ms);
+        others.retain(|shard| self.state(*shard).next_keyspace_expiry_ms != 0);
+        keep_earliest(&mut others, |shard| self.state(shard).next_keyspace_expiry_ms);
+        expiring.append(&mut others);
         let mut actions: Vec<Action> = pulls.chain(deletes).collect();
         actions.extend(expiring.into_iter().map(|shard| Action::Expire { shard }));
         let settled = self.settled();

@@ -14,8 +14,8 @@
 
 use bytes::Bytes;
 use flotilla_etcd_messages::keyspace::request::Kind;
-use flotilla_etcd_messages::keyspace::{Request, Response};
-use flotilla_keyspace::{Budget, Change, Changes, Context, Effect, Row, Rows, Scan};
+use flotilla_etcd_messages::keyspace::{Request, Response, response};
+use flotilla_keyspace::{Budget, Change, Changes, Context, Effect, Row, Rows, Scan, Stored};
 use flotilla_types::clock::{is_raised_counter, raised_counter};
 use flotilla_types::engine::prefix_end;
 use flotilla_types::keys::{
@@ -136,8 +136,11 @@ impl ShardKv {
         let state = self.state(shard);
         let time_ms = state.time_at(self.read_time_ms(now_ms)).max(1);
         let rows = ShardRows { rows, payer: None, prefix: state.prefix(shard), state, time_ms };
-        let response = flotilla_keyspace::read(&rows, key, &request, time_ms)?;
+        let mut response = flotilla_keyspace::read(&rows, key, &request, time_ms)?;
         let version = rows.get(key)?.map_or(0, |header| header.version);
+        if let Some(response::Kind::Failure(failure)) = &mut response.kind {
+            failure.may_be_lost = version == 0 && is_raised_counter(state.counter);
+        }
         Ok(self.served_reply(shard, Reply { version, ..reply_with(&response) }))
     }
 }
@@ -184,7 +187,7 @@ impl<'t> ShardWriteBatch<'_, 't> {
         }
         if let Some((key, value)) = changes.header {
             let generation = value.as_deref().map_or(0, generation_of);
-            let header = Change { key: key.clone(), value, expires_at_ms: 0, is_new: false };
+            let header = Change { key: key.clone(), value, expires_at_ms: 0, stored: Stored::Unknown };
             let replaced = self.set_keyspace_row(header, ValueType::Keyspace)?;
             if let Some(garbage) =
                 Some(replaced).filter(|it| *it != generation).and_then(|it| garbage_key_of(&key, it))
@@ -198,14 +201,18 @@ impl<'t> ShardWriteBatch<'_, 't> {
 
     // Returns the generation of the row that it replaces, or 0.
     fn set_keyspace_row(&mut self, change: Change, value_type: ValueType) -> Result<u128, EngineError> {
-        let Change { key, value, expires_at_ms, is_new } = change;
-        let location = if is_new { self.locate_new(&key) } else { self.locate(&key)? };
+        let Change { key, value, expires_at_ms, stored } = change;
+        let location = match stored {
+            Stored::Unknown => self.locate(&key)?,
+            Stored::Absent => self.locate_new(&key),
+            Stored::Bytes(bytes) => self.locate_page(&key, bytes),
+        };
         let replaced = location.generation();
         let bytes = key.len() + value.as_ref().map_or(0, |value| DataRow::HEADER_BYTES + value.len());
         let row =
             value.map(|value| DataRow { version: self.state.counter, expires_at_ms, value_type, value });
         // A row that is stored again with the same deadline leaves the expiry index as it is.
-        self.state.lower_next_expiry(row.as_ref().map_or(0, |row| row.expires_at_ms));
+        self.state.record_deadline(&key, row.as_ref().map_or(0, |row| row.expires_at_ms));
         self.rows.charge(bytes);
         self.set_data(&key, location, row.as_ref());
         self.archive_data(&key, row);

@@ -22,6 +22,7 @@
 //!   10 acquired(8) shard(4) 08 epoch(8) nonce(8)             Decision
 //!   10 acquired(8) shard(4) 09 version(8)                    Event
 //!   10 acquired(8) shard(4) 0a account(8) at(8) id(18)       LargeReply
+//!   10 acquired(8) shard(4) 0b at(8) key                     Expiry, of a row of an etcd keyspace
 //!   \_____________________/ \/
 //!         ShardPrefix       KeySpace
 //! ```
@@ -33,6 +34,7 @@
 //! incoming shard overlap no older SST and need no compaction.
 
 use bytes::Bytes;
+use flotilla_types::keys::is_page;
 use flotilla_types::{ClientId, ConfigNum, ShardId};
 
 use crate::api::RowKind;
@@ -249,6 +251,8 @@ pub enum KeySpace {
     Event = 9,
     /// [`RowKey::LargeReply`].
     LargeReply = 10,
+    /// [`RowKey::Expiry`] for the rows of etcd keyspaces, which are the only pages with a deadline.
+    KeyspaceExpiry = 11,
 }
 
 /// The length of a shard prefix plus the key-space byte.
@@ -353,7 +357,10 @@ impl RowKey {
                 prefix.key(KeySpace::Decision, &[&epoch.to_be_bytes(), &nonce.to_be_bytes()])
             }
             Self::Event { prefix, version } => prefix.key(KeySpace::Event, &[&version.to_be_bytes()]),
-            Self::Expiry { prefix, at_ms, key } => prefix.key(KeySpace::Expiry, &[&at_ms.to_be_bytes(), key]),
+            Self::Expiry { prefix, at_ms, key } => {
+                let index = if is_page(key) { KeySpace::KeyspaceExpiry } else { KeySpace::Expiry };
+                prefix.key(index, &[&at_ms.to_be_bytes(), key])
+            }
         }
     }
 
@@ -400,7 +407,7 @@ impl RowKey {
                 let kind = RowKind::try_from(i32::from(input.byte()?)).ok()?;
                 Self::ChangeIndex { prefix, kind, key: input.rest() }
             }
-            5 => Self::Expiry { prefix, at_ms: input.u64()?, key: input.rest() },
+            5 | 11 => Self::Expiry { prefix, at_ms: input.u64()?, key: input.rest() },
             6 => Self::IdempotencyExpiry { prefix, at_ms: input.u64()?, id: input.array()? },
             7 => Self::Intent { prefix, number: input.u64()? },
             8 => Self::Decision { prefix, epoch: input.u64()?, nonce: input.u64()? },

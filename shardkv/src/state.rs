@@ -144,6 +144,10 @@ pub struct ShardState {
     /// at which holds lapse. 0 means that there are no such times.
     #[prost(uint64, tag = "12")]
     pub next_expiry_ms: u64,
+    /// A lower bound on the deadlines of the rows of etcd keyspaces, including those that a hold delays. 0
+    /// means that there are none.
+    #[prost(uint64, tag = "75")]
+    pub next_keyspace_expiry_ms: u64,
     /// The group to redirect clients to: the target of the last outgoing move, or the source of an abandoned
     /// incoming move. 0 if the shard has never left or has come back.
     #[prost(uint64, tag = "13")]
@@ -395,6 +399,7 @@ impl ShardState {
         self.txn_rows = 0;
         self.oldest_bucket = 0;
         self.next_expiry_ms = 0;
+        self.next_keyspace_expiry_ms = 0;
         self.holds.clear();
         self.last_change = 0;
         self.idempotency_bytes = 0;

@@ -97,6 +97,14 @@ impl ShardWriteBatch<'_, '_> {
         RowLocation { row_key: self.prefix().key(KeySpace::Data, &[key]).into(), existing: None }
     }
 
+    /// Returns the location of a page that is known to have `bytes` and no deadline, without a lookup.
+    pub(crate) fn locate_page(&self, key: &Bytes, bytes: usize) -> RowLocation {
+        let value_type = ValueType::String;
+        // Nothing records the versions of removed pages.
+        let meta = RowMeta { version: 0, bytes: bytes as u64, expires_at_ms: 0, value_type, generation: 0 };
+        RowLocation { existing: Some(meta), ..self.locate_new(key) }
+    }
+
     /// Writes the data row of `key`, or deletes it if `new_row` is `None`. Updates the counts and the expiry
     /// index.
     pub(crate) fn set_data(&mut self, key: &Bytes, location: RowLocation, new_row: Option<&DataRow>) {
@@ -160,7 +168,7 @@ impl ShardWriteBatch<'_, '_> {
         }
         if new_ms != 0 {
             self.rows.put(RowKey::Expiry { prefix, at_ms: new_ms, key: key.clone() }.encode(), Bytes::new());
-            self.state.lower_next_expiry(new_ms);
+            self.state.record_deadline(key, new_ms);
         }
     }
 

@@ -10,7 +10,7 @@ use flotilla_types::slot_of_key;
 use crate::failure::{Stop, invalid};
 use crate::layout::{Header, Import, Tag};
 use crate::limits::{DEFAULT_QUOTA_BYTES, REVISION_MAX};
-use crate::rows::{Changes, Context, Rows};
+use crate::rows::{Changes, Context, Rows, Stored};
 use crate::store::Store;
 
 pub(crate) fn quota_or_default(quota_bytes: u64) -> u64 {
@@ -72,7 +72,7 @@ pub(crate) fn create(
         header.events_from = revision + i64::from(header.import.is_some());
     }
     let mut store = Store::new(rows, key, generation, header, context.time_ms);
-    store.put(store.row_key(Tag::Owner, &[]), key.clone(), true);
+    store.put(store.row_key(Tag::Owner, &[]), key.clone(), Stored::Absent);
     Ok(store.respond(None))
 }
 

@@ -15,7 +15,7 @@ use prost::Message;
 use crate::failure::Stop;
 use crate::layout::{Header, Marks, Position, Purge, Record, Tag, decode};
 use crate::limits::PAGE_READ_BYTES_MAX;
-use crate::rows::Budget;
+use crate::rows::{Budget, Stored};
 use crate::store::Store;
 
 /// How long purging waits after a compaction, so that watchers which keep up still get their events.
@@ -30,10 +30,7 @@ const MARKS_MAX: usize = 6;
 impl Store<'_> {
     /// Refuses to add data to a keyspace that has reached its quota. So one request may exceed the quota.
     pub(crate) fn check_space(&self) -> Result<(), Stop> {
-        let Header { bytes, live_bytes, quota_bytes, purged, revision, .. } = self.header;
-        // What the latest revision has put and deleted again cannot be purged until there is another one.
-        let counted = if purged < revision { bytes } else { live_bytes };
-        if counted < quota_bytes { Ok(()) } else { Err(Reason::NoSpace.into()) }
+        if self.describe().is_full() { Err(Reason::NoSpace.into()) } else { Ok(()) }
     }
 
     pub(crate) fn compact(&mut self, revision: i64) -> Result<(), Stop> {
@@ -100,7 +97,7 @@ impl Store<'_> {
         match rest {
             Some(next) => self.put_due(key, Purge { revision, next }.encode_to_vec(), 0),
             None => {
-                self.delete(key);
+                self.delete(key, Stored::Unknown);
                 self.header.purged = revision;
                 self.header.events_from = self.header.events_from.max(revision);
                 self.start_purge();
@@ -117,13 +114,13 @@ impl Store<'_> {
             let previous_key = self.record_key(previous);
             if let Some(previous) = self.get::<Record>(&previous_key)? {
                 self.header.bytes -= previous.version.bytes(key);
-                self.delete(previous_key);
+                self.delete(previous_key, Stored::Bytes(previous.encoded_len()));
             }
         }
         if !version.is_live() && version.position.revision < compacted {
-            self.delete(self.record_key(version.position));
-            if self.newest(key)?.is_some_and(|newest| newest.position == version.position) {
-                self.delete(self.row_key(Tag::Index, &[key]));
+            self.delete(self.record_key(version.position), Stored::Bytes(record.encoded_len()));
+            if let Some(newest) = self.newest(key)?.filter(|newest| newest.position == version.position) {
+                self.delete(self.row_key(Tag::Index, &[key]), Stored::Bytes(newest.encoded_len()));
             }
         }
         Ok(())
@@ -160,7 +157,7 @@ impl Store<'_> {
             self.store_marks(marks);
         } else {
             self.header.has_history_timer = false;
-            self.delete(self.row_key(Tag::HistoryTimer, &[]));
+            self.delete(self.row_key(Tag::HistoryTimer, &[]), Stored::Unknown);
         }
         Ok(())
     }
@@ -168,7 +165,7 @@ impl Store<'_> {
     /// Handles the due quota timer.
     pub(crate) fn compact_for_quota(&mut self) {
         let mark = std::mem::take(&mut self.header.quota_mark);
-        self.delete(self.row_key(Tag::QuotaTimer, &[]));
+        self.delete(self.row_key(Tag::QuotaTimer, &[]), Stored::Unknown);
         if self.header.bytes >= self.header.quota_bytes {
             self.compact_to(mark);
         }

@@ -40,7 +40,7 @@ impl From<Reason> for Stop {
 }
 
 pub(crate) fn failure(reason: Reason, message: impl Into<String>) -> Failure {
-    Failure { reason: reason.into(), message: message.into() }
+    Failure { reason: reason.into(), message: message.into(), may_be_lost: false }
 }
 
 pub(crate) fn invalid(message: impl Into<String>) -> Stop {

@@ -11,6 +11,7 @@ use prost::Message;
 use crate::failure::Stop;
 use crate::layout::{Position, Record, Tag, Version, corrupt, decode};
 use crate::range::{PageBudget, UNBOUNDED, contains, kv_bytes};
+use crate::rows::Stored;
 use crate::store::Store;
 
 impl Store<'_> {
@@ -94,7 +95,7 @@ impl Store<'_> {
         if sub == 1 {
             let first_key = self.record_key(Position { revision, sub: 0 });
             let first = self.get::<Record>(&first_key)?.ok_or_else(|| corrupt("a change"))?;
-            self.put(first_key, Record { is_only: false, ..first }.encode_to_vec(), false);
+            self.put(first_key, Record { is_only: false, ..first }.encode_to_vec(), Stored::Unknown);
         }
         self.insert(Record { version, key: key.clone(), value, is_only: sub == 0 }, newest);
         Ok(())
@@ -104,7 +105,7 @@ impl Store<'_> {
     pub(crate) fn insert(&mut self, mut record: Record, newest: Option<Version>) {
         let Record { version, key, value, .. } = &mut record;
         version.value_bytes = value.len() as u64;
-        let is_new = newest.is_none();
+        let stored = newest.as_ref().map_or(Stored::Absent, |newest| Stored::Bytes(newest.encoded_len()));
         if let Some(newest) = newest {
             self.header.keys -= u64::from(newest.is_live());
             self.header.live_bytes -= newest.bytes(key);
@@ -114,8 +115,8 @@ impl Store<'_> {
         self.header.live_bytes += version.bytes(key);
         self.header.bytes += version.bytes(key);
         self.header.is_written = true;
-        self.put(self.row_key(Tag::Index, &[key]), version.encode_to_vec(), is_new);
-        self.put(self.record_key(record.version.position), record.encode_to_vec(), true);
+        self.put(self.row_key(Tag::Index, &[key]), version.encode_to_vec(), stored);
+        self.put(self.record_key(record.version.position), record.encode_to_vec(), Stored::Absent);
     }
 
     /// Reads events with point reads, which is possible because revisions and subs have no gaps.

@@ -16,6 +16,7 @@ use crate::failure::{Stop, invalid};
 use crate::layout::{Import, LeaseRow, Position, Record, Version, lease_id};
 use crate::limits::LEASE_SECONDS_MIN;
 use crate::rows::Context;
+use crate::rows::Stored;
 use crate::store::Store;
 
 /// The TTL of a lease that imported keys name, but whose own TTL has never been imported.
@@ -124,7 +125,7 @@ impl Store<'_> {
             Some(_) => {}
             None => self.add_lease(id),
         }
-        self.put(key, LeaseRow { ttl_seconds: ttl_seconds.unwrap_or(0) }.encode_to_vec(), false);
+        self.put(key, LeaseRow { ttl_seconds: ttl_seconds.unwrap_or(0) }.encode_to_vec(), Stored::Unknown);
         import.next_lease = 0;
         Ok(())
     }

@@ -12,7 +12,7 @@ use prost::Message;
 use crate::failure::{Stop, invalid, limit};
 use crate::layout::{Attached, LEASE_BYTES, LeaseRow, Tag, Version, corrupt, decode, lease_id};
 use crate::limits::{DELETED_KEY_BYTES_MAX, DELETED_KEYS_MAX, LEASE_SECONDS_MIN, PAGE_LEASES_MAX};
-use crate::rows::Budget;
+use crate::rows::{Budget, Stored};
 use crate::store::Store;
 
 impl Store<'_> {
@@ -50,7 +50,7 @@ impl Store<'_> {
 
     /// Counts a new lease. The caller must store its lease row.
     pub(crate) fn add_lease(&mut self, id: i64) {
-        self.put(self.attached_key(id), Attached::default().encode_to_vec(), true);
+        self.put(self.attached_key(id), Attached::default().encode_to_vec(), Stored::Absent);
         self.header.leases += 1;
         self.header.bytes += LEASE_BYTES;
         self.header.live_bytes += LEASE_BYTES;
@@ -126,8 +126,8 @@ impl Store<'_> {
                  most {DELETED_KEY_BYTES_MAX} bytes in all. Grant another lease"
             )));
         }
-        self.put(self.attached_key(new), attached.encode_to_vec(), false);
-        self.put(self.member_key(new, key), Bytes::new(), false);
+        self.put(self.attached_key(new), attached.encode_to_vec(), Stored::Unknown);
+        self.put(self.member_key(new, key), Bytes::new(), Stored::Unknown);
         Ok(())
     }
 
@@ -137,8 +137,8 @@ impl Store<'_> {
             let mut attached = self.attached(id)?.ok_or_else(|| corrupt("the lease of a key"))?;
             attached.keys -= 1;
             attached.key_bytes -= key.len() as u64;
-            self.put(self.attached_key(id), attached.encode_to_vec(), false);
-            self.delete(self.member_key(id, key));
+            self.put(self.attached_key(id), attached.encode_to_vec(), Stored::Unknown);
+            self.delete(self.member_key(id, key), Stored::Bytes(0));
         }
         Ok(())
     }
@@ -177,8 +177,8 @@ impl Store<'_> {
                 self.delete_key(&key, current)?;
             }
         }
-        self.delete(self.lease_key(id));
-        self.delete(self.attached_key(id));
+        self.delete(self.lease_key(id), Stored::Unknown);
+        self.delete(self.attached_key(id), Stored::Unknown);
         self.header.leases -= 1;
         self.header.bytes -= LEASE_BYTES;
         self.header.live_bytes -= LEASE_BYTES;

@@ -46,7 +46,7 @@ use crate::failure::{Stop, invalid};
 use crate::layout::{Header, Tag};
 pub use crate::limits::{DEFAULT_QUOTA_BYTES, KEY_BYTES_MAX, REQUEST_BYTES_MAX, TXN_OPS_MAX};
 pub use crate::range::{RangeReader, contains};
-pub use crate::rows::{Budget, Change, Changes, Context, Row, Rows, Scan};
+pub use crate::rows::{Budget, Change, Changes, Context, Row, Rows, Scan, Stored};
 use crate::store::Store;
 pub use crate::validate::{Effect, effect, validate};
 
@@ -103,7 +103,7 @@ pub fn expire(
     budget.spend(1, 0);
     let Some(mut store) = Store::open_owner(rows, key, time_ms)? else {
         // The keyspace has been deleted.
-        let change = Change { key: key.clone(), value: None, expires_at_ms: 0, is_new: false };
+        let change = Change { key: key.clone(), value: None, expires_at_ms: 0, stored: Stored::Unknown };
         return Ok(Changes { header: None, rows: vec![change] });
     };
     match layout::split(key) {

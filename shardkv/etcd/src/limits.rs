@@ -2,6 +2,8 @@
 //!
 //! Together they keep every response below 8 MiB.
 
+pub use flotilla_etcd_messages::DEFAULT_QUOTA_BYTES;
+
 const MIB: usize = 1024 * 1024;
 
 /// The largest transaction or put, as in etcd.
@@ -13,8 +15,6 @@ pub const TXN_OPS_MAX: usize = 128;
 pub const LEASE_SECONDS_MIN: i64 = 2;
 /// The longest TTL of a lease, as in etcd.
 pub const LEASE_SECONDS_MAX: i64 = 9_000_000_000;
-/// The quota of a keyspace that was given none.
-pub const DEFAULT_QUOTA_BYTES: u64 = 8 * 1024 * MIB as u64;
 
 /// The longest key. With the prefix of its rows, it is within the limit of a stored key.
 pub const KEY_BYTES_MAX: usize = 4000;

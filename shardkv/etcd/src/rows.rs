@@ -40,8 +40,19 @@ pub struct Change {
     pub value: Option<Bytes>,
     /// The shard's time at which the row is due, or 0 if it never is.
     pub expires_at_ms: u64,
-    /// Whether the row is known not to exist yet, which saves the shard a read.
-    pub is_new: bool,
+    /// What the change replaces.
+    pub stored: Stored,
+}
+
+/// What the rules know of the row that a [`Change`] replaces. It saves the shard a read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stored {
+    /// The row may exist.
+    Unknown,
+    /// The row does not exist.
+    Absent,
+    /// The row exists without a deadline, and its value has this many bytes.
+    Bytes(usize),
 }
 
 /// What the shard must store, all of it or nothing.

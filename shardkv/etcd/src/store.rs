@@ -11,13 +11,13 @@ use flotilla_types::{EngineError, slot_of_key};
 use prost::Message;
 
 use crate::layout::{Header, PREFIX_BYTES, Position, Tag, decode};
-use crate::rows::{Change, Changes, Row, Rows};
+use crate::rows::{Change, Changes, Row, Rows, Stored};
 
 /// A row that a request has changed.
 struct Staged {
     value: Option<Bytes>,
     expires_at_ms: u64,
-    is_new: bool,
+    stored: Stored,
 }
 
 /// What a request has read.
@@ -164,26 +164,28 @@ impl<'a> Store<'a> {
         })
     }
 
-    /// Stages a row. `is_new` says that it does not exist, in the view of this request.
-    pub(crate) fn put(&mut self, key: Vec<u8>, value: impl Into<Bytes>, is_new: bool) {
-        self.stage(key, Staged { value: Some(value.into()), expires_at_ms: 0, is_new });
+    /// Stages a row. `stored` is what it replaces, in the view of this request.
+    pub(crate) fn put(&mut self, key: Vec<u8>, value: impl Into<Bytes>, stored: Stored) {
+        self.stage(key, Staged { value: Some(value.into()), expires_at_ms: 0, stored });
     }
 
     /// Stages a row that is due after `delay_ms`.
     pub(crate) fn put_due(&mut self, key: Vec<u8>, value: Vec<u8>, delay_ms: u64) {
         let expires_at_ms = self.time_ms.saturating_add(delay_ms).max(1);
-        self.stage(key, Staged { value: Some(value.into()), expires_at_ms, is_new: false });
+        self.stage(key, Staged { value: Some(value.into()), expires_at_ms, stored: Stored::Unknown });
     }
 
-    pub(crate) fn delete(&mut self, key: Vec<u8>) {
-        self.stage(key, Staged { value: None, expires_at_ms: 0, is_new: false });
+    pub(crate) fn delete(&mut self, key: Vec<u8>, stored: Stored) {
+        self.stage(key, Staged { value: None, expires_at_ms: 0, stored });
     }
 
     fn stage(&mut self, key: Vec<u8>, row: Staged) {
         match self.staged.entry(key.into()) {
             Entry::Vacant(entry) => drop(entry.insert(row)),
-            Entry::Occupied(entry) if entry.get().is_new && row.value.is_none() => drop(entry.remove()),
-            Entry::Occupied(mut entry) => drop(entry.insert(Staged { is_new: entry.get().is_new, ..row })),
+            Entry::Occupied(entry) if entry.get().stored == Stored::Absent && row.value.is_none() => {
+                entry.remove();
+            }
+            Entry::Occupied(mut entry) => drop(entry.insert(Staged { stored: entry.get().stored, ..row })),
         }
     }
 
@@ -200,7 +202,7 @@ impl<'a> Store<'a> {
             header = Some((self.key, Some(self.header.to_row(self.generation))));
         }
         let change =
-            |(key, Staged { value, expires_at_ms, is_new })| Change { key, value, expires_at_ms, is_new };
+            |(key, Staged { value, expires_at_ms, stored })| Change { key, value, expires_at_ms, stored };
         Changes { header, rows: self.staged.into_iter().map(change).collect() }
     }
 }

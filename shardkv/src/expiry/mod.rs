@@ -37,7 +37,8 @@
 //! Deleting an expired row only frees space and informs watchers, so it is never urgent. Each shard has an
 //! index of its keys by deadline. When the first is due, the leader proposes `Expire`, which deletes a
 //! bounded number of rows ([`removal`]). The node paces these commands (`kv::expiry`). The keys of an
-//! etcd lease are the exception: they stay visible until `Expire` revokes it ([`crate::keyspaces`]).
+//! etcd lease are the exception: they stay visible until `Expire` revokes it ([`crate::keyspaces`]). The
+//! deadlines of keyspaces therefore have a second index, with its own budget and pace.
 //!
 //! # Transactions: deadline bounds
 //!

@@ -15,12 +15,22 @@ use crate::state_machine::ShardKv;
 use crate::txn::OpenTxns;
 use crate::write_batch::ShardWriteBatch;
 
+/// By how much an `Expire` command's budget for etcd keyspaces exceeds that for other keys. The node paces it
+/// by the puts, each of which may leave two changes to purge: itself and its deletion.
+const KEYSPACE_BUDGET_FACTOR: usize = 2;
+
 impl ShardKv {
     /// Returns the milliseconds from the leader's clock reading `now_ms` until `Expire` has work in
     /// `shard`. Returns `None` if it has work now, if no key has a TTL, or if `now_ms` is 0.
     pub fn next_expiry_in_ms(&self, shard: ShardId, now_ms: u64) -> Option<u64> {
         let state = self.shards.get(shard).filter(|_| now_ms != 0)?;
         state.next_expiry_ms.checked_sub(state.to_replicated_ms(now_ms)).filter(|ms| *ms > 0)
+    }
+
+    /// Returns whether `Expire` may find a lease, a purge or another row of an etcd keyspace due in `shard`.
+    pub fn has_due_keyspace_rows(&self, shard: ShardId, now_ms: u64) -> bool {
+        let state = self.shards.get(shard).filter(|_| now_ms != 0);
+        state.is_some_and(|it| (1..=it.to_replicated_ms(now_ms)).contains(&it.next_keyspace_expiry_ms))
     }
 
     /// Advances a shard's time and deletes expired rows, up to `expire_keys_max` and `expire_bytes_max`.
@@ -44,6 +54,7 @@ impl ShardKv {
         batch.end_lapsed_feed();
         batch.state.end_lapsed_holds();
         batch.remove_expired(self.served_txns(shard))?;
+        batch.expire_keyspace_rows()?;
         batch.state.schedule_end_of_holds();
         let state = batch.state;
         self.store_shard(rows, shard, state);
@@ -54,13 +65,73 @@ impl ShardKv {
 impl ShardState {
     /// Makes `Expire` due at `at_ms` at the latest, unless that is 0.
     pub(crate) fn lower_next_expiry(&mut self, at_ms: u64) {
-        if at_ms != 0 && (self.next_expiry_ms == 0 || at_ms < self.next_expiry_ms) {
-            self.next_expiry_ms = at_ms;
+        lower(&mut self.next_expiry_ms, at_ms);
+    }
+
+    /// Makes `Expire` find the row `key` at its deadline `at_ms`, unless that is 0.
+    pub(crate) fn record_deadline(&mut self, key: &[u8], at_ms: u64) {
+        self.lower_next_expiry(at_ms);
+        if is_page(key) {
+            lower(&mut self.next_keyspace_expiry_ms, at_ms);
         }
     }
 }
 
+/// Lowers `bound_ms` to `at_ms`. In both, 0 means never.
+fn lower(bound_ms: &mut u64, at_ms: u64) {
+    if at_ms != 0 && (*bound_ms == 0 || at_ms < *bound_ms) {
+        *bound_ms = at_ms;
+    }
+}
+
+/// Returns the deadline and the key in an entry of an expiry index.
+fn deadline_and_key(entry: Option<RowKey>) -> Result<(u64, Bytes), EngineError> {
+    match entry {
+        Some(RowKey::Expiry { at_ms, key, .. }) => Ok((at_ms, key)),
+        _ => Err(EngineError::corrupt("cannot decode a key of the expiry index")),
+    }
+}
+
 impl ShardWriteBatch<'_, '_> {
+    /// Handles the due rows of etcd keyspaces. They have an index and a budget of their own, so that a lease
+    /// does not wait for a backlog of expired keys. It must follow `remove_expired`, which resets
+    /// `next_expiry_ms`.
+    fn expire_keyspace_rows(&mut self) -> Result<(), EngineError> {
+        let from_ms = self.state.next_keyspace_expiry_ms;
+        if !(1..=self.state.time_ms).contains(&from_ms) {
+            self.state.lower_next_expiry(from_ms);
+            return Ok(());
+        }
+        let mut budget = ExpiryBudget {
+            rows: self.limits.expire_keys_max.saturating_mul(KEYSPACE_BUDGET_FACTOR),
+            bytes: self.limits.expire_bytes_max.saturating_mul(KEYSPACE_BUDGET_FACTOR),
+        };
+        let start = self.prefix().key(KeySpace::KeyspaceExpiry, &[&from_ms.to_be_bytes()]);
+        let end = self.prefix().key_space_end(KeySpace::KeyspaceExpiry);
+        let mut earliest = Vec::new();
+        for row in self.rows.scan(&start, &end) {
+            let (at_ms, key) = deadline_and_key(RowKey::decode(&row?.0))?;
+            earliest.push((at_ms, key));
+            if at_ms > self.state.time_ms || earliest.len() > budget.rows {
+                break;
+            }
+        }
+        self.state.next_keyspace_expiry_ms = 0;
+        for (at_ms, key) in earliest {
+            if at_ms <= self.state.time_ms && at_ms > self.state.time_of(&key) {
+                // The end of the hold makes `Expire` due again.
+                lower(&mut self.state.next_keyspace_expiry_ms, at_ms);
+                break;
+            }
+            if budget.is_spent() || at_ms > self.state.time_ms {
+                self.state.record_deadline(&key, at_ms);
+                break;
+            }
+            self.expire_keyspace_row(&key, &mut budget)?;
+        }
+        Ok(())
+    }
+
     // Skips held keys, and locked ones, which an intent may have seen before they expired. They do not count
     // towards the limit, or enough of them would hide all later keys.
     fn remove_expired(&mut self, open: Option<&OpenTxns>) -> Result<(), EngineError> {
@@ -98,18 +169,14 @@ impl ShardWriteBatch<'_, '_> {
         let earliest = removable.take(max + 1).collect::<Result<Vec<_>, EngineError>>()?;
         self.state.next_expiry_ms = 0;
         let mut budget = ExpiryBudget { rows: max, bytes: self.limits.expire_bytes_max };
-        for key in earliest {
-            let Some(RowKey::Expiry { at_ms, key, .. }) = key else {
-                return Err(EngineError::corrupt("cannot decode a key of the expiry index"));
-            };
+        for entry in earliest {
+            let (at_ms, key) = deadline_and_key(entry)?;
             if budget.is_spent() || at_ms > self.state.time_ms {
                 self.state.lower_next_expiry(at_ms);
                 return Ok(());
             }
             match garbage_pages(&key) {
                 Some(pages) => self.collect_garbage(&key, &pages, &mut budget)?,
-                // The pages of collections have no deadline.
-                None if is_page(&key) => self.expire_keyspace_row(&key, &mut budget)?,
                 None => self.remove_expired_key(key, at_ms, &mut budget)?,
             }
         }

@@ -16,7 +16,7 @@ use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::freeze::{Freeze, Thaw};
 use flotilla_shardkv::api::op::{Effect, KeyspaceOp, Kind as OpKind, Put};
 use flotilla_shardkv::api::recovery::{FinishRefill, Pause, RecoveryStep, Reset, StepKind};
-use flotilla_shardkv::api::restore::{PublishRestore, RestoreRows};
+use flotilla_shardkv::api::restore::{OpenRestore, PublishRestore, RestoreRows};
 use flotilla_shardkv::api::{Code, Command, IdempotencyKey, Query, QueryResult, Reply, ScanQuery, ValueType};
 use flotilla_shardkv::{Action, KvLimits, Options, ShardKv};
 use flotilla_shardkv_testkit::cluster::{
@@ -35,6 +35,7 @@ use crate::clock_reset::Shard;
 use crate::collections::hidden_rows;
 use crate::feed::UNLIMITED;
 use crate::restore::{RESTORE_ID, keys, restore};
+use crate::standby::Pair;
 
 const LEASE: i64 = 7;
 const LEASE_MS: u64 = 2000;
@@ -113,7 +114,7 @@ fn query(replica: &Replica, op: KeyspaceOp, now_ms: u64) -> Reply {
     }
 }
 
-/// Returns a shard with the keys `a` at revision 2 and `leased` at revision 3. An `Expire` deletes four rows.
+/// Returns a shard with the keys `a` at revision 2 and `leased` at revision 3. An `Expire` removes four keys.
 fn tenant() -> Shard {
     let mut shard = Shard::at_version(KvLimits { expire_keys_max: 4, ..KvLimits::default() }, THIRD);
     for call in [create(1), put("a", "1", 0), grant(), put("leased", "2", LEASE)] {
@@ -184,7 +185,12 @@ impl Shard {
 
     /// Returns a cluster of `shards` shards into which this one was restored `after_ms` from now.
     fn restored(&self, shards: u32, after_ms: u64, is_cutover: bool) -> Self {
-        let now_ms = self.cluster.now_ms + after_ms;
+        Self::published(self.loaded(shards), self.cluster.now_ms + after_ms, is_cutover)
+    }
+
+    /// Returns a cluster of `shards` shards with an open restore of this one.
+    fn loaded(&self, shards: u32) -> TestCluster {
+        let now_ms = self.cluster.now_ms;
         let mut cluster =
             TestCluster { cluster_version: THIRD, now_ms, next_client: 9000, ..TestCluster::new(shards) };
         cluster.publish_config(vec![1; shards as usize]);
@@ -192,6 +198,11 @@ impl Shard {
             [1, 2].map(|gid| Group::new(Options::new(GroupId(gid), ConfigNum(1), shards))).into();
         cluster.settle();
         restore(&self.cluster, &mut cluster);
+        cluster
+    }
+
+    fn published(mut cluster: TestCluster, now_ms: u64, is_cutover: bool) -> Self {
+        cluster.now_ms = now_ms;
         let grace_from_ms = if is_cutover { now_ms } else { 0 };
         let publish = PublishRestore { restore: RESTORE_ID, now_ms, grace_from_ms, is_cutover };
         for group in &mut cluster.groups {
@@ -374,6 +385,26 @@ fn lease_lives_while_it_is_renewed_and_then_takes_all_its_keys_in_one_revision()
 }
 
 #[test]
+fn lease_does_not_wait_for_expired_keys_or_for_the_end_of_a_purge() {
+    let mut shard = tenant();
+    for number in 0..24 {
+        shard.call(put("a", "1", 0));
+        shard.run(cluster::put(&[number], b"v", 1));
+    }
+    shard.call(compact(27));
+    // The purge is due first, and then goes to the end of the queue.
+    shard.expire_after(LEASE_MS);
+    let now_ms = shard.cluster.now_ms;
+    assert!(shard.serving().leader.kv.has_due_keyspace_rows(ShardId(0), now_ms + 1));
+    shard.expire_after(1);
+    assert_eq!(shard.listing(), "a=1");
+    assert!(shard.keyspace().is_some_and(|keyspace| keyspace.purged < keyspace.compacted));
+    assert_eq!(shard.serving().leader.status().shards[0].keys, 16);
+    shard.pass(1);
+    assert!(!shard.serving().leader.kv.has_due_keyspace_rows(ShardId(0), now_ms + 2));
+}
+
+#[test]
 fn lease_can_be_renewed_after_an_outage_that_outlasts_it() {
     for is_renewed in [true, false] {
         let mut shard = tenant();
@@ -464,8 +495,42 @@ fn restore_into_any_number_of_shards_issues_no_revision_again() {
 }
 
 #[test]
+fn point_in_time_has_the_writes_purges_and_keep_alives_since_its_base() {
+    for shards in [1, 5] {
+        let mut source = tenant();
+        source.serving().commit(start(UNLIMITED));
+        let standby = source.loaded(shards);
+        let counters = vec![source.serving().leader.kv.exportable_shards()[0].counter];
+        for call in [put("a", "2", 0), put("b", "3", LEASE), compact(5)] {
+            assert_eq!(failure(&source.call(call)), None);
+        }
+        source.pass(LEASE_MS - 1);
+        assert_eq!(source.keep_lease_alive(), Code::Ok);
+        let mut pair = Pair { source: source.cluster, standby, counters };
+        pair.catch_up(1);
+        assert_eq!(keys(&pair.standby), keys(&pair.source));
+
+        let mut source = Shard { cluster: pair.source };
+        source.call(put("lost", "", 0));
+        let mut restored = Shard::published(pair.standby, source.cluster.now_ms, false);
+        restored.assert_raised_above(source.revision());
+        restored.pass(LEASE_MS / 2);
+        assert_eq!(restored.listing(), "a=2 b=3 leased=2 new=");
+        restored.pass(LEASE_MS);
+        let keyspace = restored.keyspace().expect("it exists");
+        assert_eq!((restored.listing().as_str(), keyspace.purged), ("a=2 new=", keyspace.compacted));
+    }
+}
+
+#[test]
 fn keyspace_that_the_backup_lacks_starts_again_at_a_raised_revision() {
-    let mut restored = Shard::at_version(KvLimits::default(), THIRD).restored(1, 1000, false);
+    let may_be_lost = |shard: &mut Shard| match shard.read(Call::Describe(Empty {})).kind {
+        Some(response::Kind::Failure(failure)) => failure.may_be_lost,
+        other => panic!("expected a failure: {other:?}"),
+    };
+    let mut empty = Shard::at_version(KvLimits::default(), THIRD);
+    let mut restored = empty.restored(1, 1000, false);
+    assert_eq!([&mut empty, &mut restored].map(may_be_lost), [false, true]);
     restored.call(create(1));
     restored.assert_raised_above(3);
 }
@@ -559,13 +624,9 @@ fn recovery_frees_the_rows_of_a_partial_copy_whose_header_has_not_arrived() {
 }
 
 #[test]
-fn refusal_of_a_restore_names_the_keyspace_that_a_read_creates() {
-    let mut shard = Shard::at_version(KvLimits::default(), THIRD);
-    let reason = |shard: &mut Shard| shard.serving().leader.kv.not_empty_reason().expect("it is not empty");
-    shard.call(create(1));
-    assert!(reason(&mut shard).contains("etcd port"));
-    shard.run(cluster::put(b"native", b"v", 0));
-    assert!(!reason(&mut shard).contains("etcd port"));
+fn restore_is_refused_by_a_group_that_has_only_a_keyspace() {
+    let reply = tenant().serving().commit(Kind::OpenRestore(OpenRestore { restore: RESTORE_ID, config: 1 }));
+    assert!(reply.code() == Code::Invalid && reply.message.contains("has been written to;"), "{reply:?}");
 }
 
 fn any_call() -> impl Strategy<Value = Call> {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotilla_etcd_messages::keyspace::{Keyspace, PageRequest, Request, request, response};
-use flotilla_keyspace::{Budget, Changes, Context, Effect, Row, Rows, Scan};
+use flotilla_keyspace::{Budget, Changes, Context, Effect, Row, Rows, Scan, Stored};
 use flotilla_types::EngineError;
 use flotilla_types::keys::{generation_of, keyspace_key};
 use prost::Message as _;
@@ -47,7 +47,8 @@ impl Shard {
             let row =
                 change.value.map(|value| Row { value, version: 1, expires_at_ms: change.expires_at_ms });
             let old = self.0.remove(&change.key);
-            assert!(!change.is_new || old.is_none(), "a new row exists already");
+            let stored = old.map_or(Stored::Absent, |old| Stored::Bytes(old.value.len()));
+            assert!([Stored::Unknown, stored].contains(&change.stored), "another row is stored");
             self.0.extend(row.map(|row| (change.key, row)));
         }
     }

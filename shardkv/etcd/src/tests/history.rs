@@ -90,7 +90,9 @@ fn quota_clears_after_a_revision_that_deletes_its_own_put() {
     let mut shard = with_quota(100);
     shard.ops([put("a", "", 0), delete("a", "\0")]).unwrap();
     assert_eq!(shard.ops([put("a", "", 0)]), Err(Reason::NoSpace));
+    assert!(shard.state().is_full());
     shard.wait(5000);
+    assert!(!shard.state().is_full());
     shard.put("a", "");
 }
 

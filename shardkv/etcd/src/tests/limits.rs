@@ -90,3 +90,22 @@ fn empty_ranges_count_towards_the_work_of_a_transaction() {
         assert_eq!(shard.scans.get(), TXN_SCANS_MAX + 1);
     }
 }
+
+#[test]
+fn revocation_reads_one_row_for_each_key_and_a_range_deletion_only_scans() {
+    const KEYS: usize = 120;
+    let mut shard = Shard::new();
+    shard.grant(7, 60).unwrap();
+    for prefix in ["a", "b"] {
+        shard.ops((0..KEYS).map(|number| put(&format!("{prefix}{number}"), "v", 7))).unwrap();
+    }
+    let mut reads_per_key = |run: fn(&mut Shard)| {
+        shard.gets.set(0);
+        shard.lookups = 0;
+        run(&mut shard);
+        (shard.gets.get() + shard.lookups) / KEYS
+    };
+    assert_eq!(reads_per_key(|shard| drop(shard.ops([delete("a", "b")]).unwrap())), 0);
+    assert_eq!(reads_per_key(|shard| shard.revoke(7).unwrap()), 1);
+    assert_eq!(shard.state().keys, 0);
+}

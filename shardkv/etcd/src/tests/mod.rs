@@ -24,7 +24,7 @@ use flotilla_etcd_messages::rpc::{
 use flotilla_types::EngineError;
 use flotilla_types::keys::keyspace_key;
 
-use crate::{Budget, Changes, Context, Effect, RangeReader, Row, Rows, Scan, effect};
+use crate::{Budget, Changes, Context, Effect, RangeReader, Row, Rows, Scan, Stored, effect};
 
 const START_MS: u64 = 1_800_000_000_000;
 
@@ -39,6 +39,8 @@ struct Shard {
     counter: u64,
     gets: Cell<usize>,
     scans: Cell<usize>,
+    /// The changes for which a real shard would have read the stored row.
+    lookups: usize,
 }
 
 impl Rows for Shard {
@@ -66,6 +68,7 @@ impl Shard {
             counter: 0,
             gets: Cell::new(0),
             scans: Cell::new(0),
+            lookups: 0,
         }
     }
 
@@ -78,15 +81,20 @@ impl Shard {
 
     fn commit(&mut self, changes: Changes) {
         self.counter += 1;
-        let header = changes.header.map(|(key, value)| (key, value, 0, false));
-        let rows = changes.rows.into_iter().map(|row| (row.key, row.value, row.expires_at_ms, row.is_new));
-        for (key, value, expires_at_ms, is_new) in rows.chain(header) {
+        let header = changes.header.map(|(key, value)| (key, value, 0, Stored::Unknown));
+        let rows = changes.rows.into_iter().map(|row| (row.key, row.value, row.expires_at_ms, row.stored));
+        for (key, value, expires_at_ms, stored) in rows.chain(header) {
             assert!(key.len() <= flotilla_types::limits::KEY_BYTES_MAX);
             let replaced = match value {
                 Some(value) => self.rows.insert(key, Row { value, version: self.counter, expires_at_ms }),
                 None => self.rows.remove(&key),
             };
-            assert!(!is_new || replaced.is_none(), "a new row exists");
+            let replaced = replaced.map(|row| (row.value.len(), row.expires_at_ms));
+            match stored {
+                Stored::Unknown => self.lookups += 1,
+                Stored::Absent => assert_eq!(replaced, None),
+                Stored::Bytes(bytes) => assert_eq!(replaced, Some((bytes, 0))),
+            }
         }
     }
 

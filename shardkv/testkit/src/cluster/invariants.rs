@@ -12,7 +12,7 @@ use flotilla_shardkv::api::{GroupStatus, KeyCount, Query, QueryResult, RowKind, 
 use flotilla_shardkv::rows::{IdempotencyId, RowKey, ShardPrefix};
 use flotilla_shardkv::state::{Phase, ShardState};
 use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
-use flotilla_types::keys::{DATABASES, garbage_key, garbage_pages, pages_prefix, split_database};
+use flotilla_types::keys::{DATABASES, garbage_key, garbage_pages, is_page, pages_prefix, split_database};
 use flotilla_types::shares::{self, Ledger};
 use flotilla_types::{Reader, ShardId, StateMachine, Wire, slot_of_key};
 
@@ -190,6 +190,8 @@ fn check_shard(replica: &Replica, shard: ShardId, state: &ShardState) {
         let mut bounds =
             holders.map(|intent| intent.next_expiry_ms).chain(held).chain([state.next_expiry_ms]);
         assert!(bounds.any(|bound| (1..=*at_ms).contains(&bound)), "next_expiry_ms is 0 or too late");
+        let is_covered = (1..=*at_ms).contains(&state.next_keyspace_expiry_ms);
+        assert!(is_covered || !is_page(key), "next_keyspace_expiry_ms is 0 or too late");
     }
 }
 

@@ -1,12 +1,15 @@
 //! Paces the removal of expired keys by all groups that this node leads.
 //!
 //! An expired key is invisible whether or not its row exists, so removing it is never urgent. A shard may
-//! commit an `Expire` command when it gets a permit from either of two sources:
+//! commit an `Expire` command when it gets a permit from any of three sources:
 //!
 //! - The node's base rate, which all shards share in order of arrival. It clears a backlog, such as a million
 //!   keys that expire together, slowly enough that clients do not notice. The next permit waits for the
 //!   commit of the last one, so commands cannot pile up on a slow host. Only one shard with a backlog is in
 //!   the queue at a time, so a lease that has just become due does not wait for all of them.
+//! - The node's base rate for etcd keyspaces, which works likewise for the shards in which one has work due.
+//!   It is higher, because clients wait for that work: an expired lease keeps its keys until it is revoked,
+//!   and a full keyspace refuses puts until its history is purged.
 //! - The shard's own rate, which is twice the rate at which clients are writing keys with a TTL to it. Expiry
 //!   therefore keeps up with any sustained load, at a cost proportional to that load. Every change of an etcd
 //!   keyspace counts as such a key, because its history is purged in the same way.
@@ -26,7 +29,7 @@ use flotilla_types::{ShardId, StateMachine};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::replica::reconciler::ActionError;
 
@@ -34,7 +37,13 @@ use crate::replica::reconciler::ActionError;
 const BASE_INTERVAL: Duration = Duration::from_millis(50);
 /// After a permit at the base rate, the node pauses for this multiple of the time that its commit took.
 const PAUSE_FACTOR: u32 = 3;
-/// The longest wait for that commit, and the longest pause. A group without a quorum must not stop others.
+/// The shortest interval between two permits at the base rate for etcd keyspaces.
+const KEYSPACE_INTERVAL: Duration = Duration::from_millis(5);
+/// Like [`PAUSE_FACTOR`], for those permits.
+const KEYSPACE_PAUSE_FACTOR: u32 = 1;
+/// How often a shard that waits for a permit checks whether a keyspace has work due.
+const KEYSPACE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest wait for such a commit, and the longest pause. A group without a quorum must not stop others.
 const BASE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// How much faster than it gets keys with a TTL a shard may remove them.
 const CATCH_UP_FACTOR: f64 = 2.0;
@@ -51,32 +60,76 @@ const OWN_WAIT_SECONDS_MAX: f64 = 3600.0;
 const EXPIRY_SLEEP_MAX: Duration = Duration::from_secs(30);
 
 /// Paces the `Expire` commands of one node. Cheap to clone.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct ExpiryPacer {
-    /// The time of the next permit at the base rate.
-    base: watch::Sender<Option<Instant>>,
-    /// The queue for that permit.
-    base_queue: Arc<tokio::sync::Mutex<()>>,
-    /// The shards that have had a permit, and have not been seen without due work since.
-    backlogged: Arc<Mutex<BTreeSet<ShardId>>>,
-    /// The queue in which those shards wait to enter `base_queue`.
-    backlog_queue: Arc<tokio::sync::Mutex<()>>,
-    /// The shard that has had a permit at the base rate, and has not proposed its command yet.
-    base_holder: Arc<Mutex<Option<ShardId>>>,
+    keys: Arc<BaseRate>,
+    keyspaces: Arc<BaseRate>,
     /// At most one entry for each shard of the cluster.
     shards: Arc<Mutex<BTreeMap<ShardId, ShardPace>>>,
 }
 
-/// A command at the base rate that is being committed. Dropping it schedules the next permit.
+impl Default for ExpiryPacer {
+    fn default() -> Self {
+        let rate =
+            |interval, pause_factor| Arc::new(BaseRate { interval, pause_factor, ..BaseRate::default() });
+        Self {
+            keys: rate(BASE_INTERVAL, PAUSE_FACTOR),
+            keyspaces: rate(KEYSPACE_INTERVAL, KEYSPACE_PAUSE_FACTOR),
+            shards: Arc::default(),
+        }
+    }
+}
+
+/// A source of permits that all shards share.
+#[derive(Default)]
+struct BaseRate {
+    interval: Duration,
+    pause_factor: u32,
+    /// The time of the next permit.
+    next: watch::Sender<Option<Instant>>,
+    /// The queue for that permit.
+    queue: tokio::sync::Mutex<()>,
+    /// The shards that have had a permit, and have not been seen without due work since.
+    backlogged: Mutex<BTreeSet<ShardId>>,
+    /// The queue in which those shards wait to enter `queue`.
+    backlog_queue: tokio::sync::Mutex<()>,
+    /// The shard that has had a permit, and has not proposed its command yet.
+    holder: Mutex<Option<ShardId>>,
+}
+
+impl BaseRate {
+    /// Reports that the shard has no due work, so that its next permit need not wait for the backlogs.
+    fn on_caught_up(&self, shard: ShardId) {
+        self.backlogged.lock().remove(&shard);
+    }
+
+    async fn permit(&self, shard: ShardId) {
+        let has_backlog = self.backlogged.lock().contains(&shard);
+        let _turn = if has_backlog { Some(self.backlog_queue.lock().await) } else { None };
+        let _first = self.queue.lock().await;
+        let mut next = self.next.subscribe();
+        loop {
+            let at = next.borrow_and_update().unwrap_or_else(Instant::now);
+            if timeout_at(at, next.changed()).await.is_err() {
+                break;
+            }
+        }
+        self.next.send_replace(Some(Instant::now() + BASE_INTERVAL_MAX));
+        *self.holder.lock() = Some(shard);
+        self.backlogged.lock().insert(shard);
+    }
+}
+
+/// A command at a base rate that is being committed. Dropping it schedules the next permit.
 pub struct BaseCommit {
-    base: watch::Sender<Option<Instant>>,
+    rate: Arc<BaseRate>,
     started: Instant,
 }
 
 impl Drop for BaseCommit {
     fn drop(&mut self) {
-        let pause = (self.started.elapsed() * PAUSE_FACTOR).min(BASE_INTERVAL_MAX);
-        self.base.send_replace(Some((Instant::now() + pause).max(self.started + BASE_INTERVAL)));
+        let pause = (self.started.elapsed() * self.rate.pause_factor).min(BASE_INTERVAL_MAX);
+        self.rate.next.send_replace(Some((Instant::now() + pause).max(self.started + self.rate.interval)));
     }
 }
 
@@ -117,13 +170,21 @@ impl ExpiryPacer {
         let now_ms = group.command_timestamp().await;
         raft_state.mark_unchanged();
         if let Some(wait_ms) = group.machine().next_expiry_in_ms(shard, now_ms) {
-            self.on_caught_up(shard);
+            self.keys.on_caught_up(shard);
+            self.keyspaces.on_caught_up(shard);
             let _ = timeout(Duration::from_millis(wait_ms).min(EXPIRY_SLEEP_MAX), raft_state.changed()).await;
         }
         let due = |now_ms| group.machine().resolve(&Action::Expire { shard }, Outcome::Now(now_ms));
         if due(group.command_timestamp().await).is_some() {
+            let is_keyspace_due = |now_ms| group.machine().has_due_keyspace_rows(shard, now_ms);
+            let keyspace_due = async {
+                while !is_keyspace_due(group.command_timestamp().await) {
+                    self.keyspaces.on_caught_up(shard);
+                    sleep(KEYSPACE_POLL_INTERVAL).await;
+                }
+            };
             // The reconciler commits the permit's last command.
-            let extra = self.permit(shard).await - 1;
+            let extra = self.permit(shard, keyspace_due).await - 1;
             if extra > 0
                 && let Some(expire @ Command { kind: Some(command::Kind::Expire(_)) }) =
                     due(group.command_timestamp().await)
@@ -138,40 +199,33 @@ impl ExpiryPacer {
     /// Reports that the last command of the shard's permit has been proposed. The caller must drop the result
     /// when the proposal completes.
     pub fn on_proposed(&self, shard: ShardId) -> Option<BaseCommit> {
-        self.base_holder.lock().take_if(|holder| *holder == shard)?;
-        Some(BaseCommit { base: self.base.clone(), started: Instant::now() })
-    }
-
-    /// Reports that the shard has no due work, so that its next permit need not wait for the backlogs.
-    fn on_caught_up(&self, shard: ShardId) {
-        self.backlogged.lock().remove(&shard);
+        let is_held = |rate: &&Arc<BaseRate>| rate.holder.lock().take_if(|holder| *holder == shard).is_some();
+        let rate = [&self.keyspaces, &self.keys].into_iter().find(is_held)?;
+        Some(BaseCommit { rate: rate.clone(), started: Instant::now() })
     }
 
     /// Waits for the shard's permit, and returns how many commands it may commit, which is at least one.
-    async fn permit(&self, shard: ShardId) -> usize {
+    /// `keyspace_due` completes when an etcd keyspace of the shard has work due.
+    async fn permit(&self, shard: ShardId, keyspace_due: impl Future<Output = ()>) -> usize {
         let own_permit = self.shards.lock().get(&shard).map(|pace| {
             let seconds = 1.0 / (CATCH_UP_FACTOR * pace.rate_at(Instant::now()));
             pace.last_permit + Duration::from_secs_f64(seconds.min(OWN_WAIT_SECONDS_MAX))
         });
-        let has_backlog = self.backlogged.lock().contains(&shard);
+        let keyspace_permit = async {
+            keyspace_due.await;
+            self.keyspaces.permit(shard).await;
+        };
         let base_permit = async {
-            let _turn = if has_backlog { Some(self.backlog_queue.lock().await) } else { None };
-            let _first = self.base_queue.lock().await;
-            let mut next = self.base.subscribe();
-            loop {
-                let at = next.borrow_and_update().unwrap_or_else(Instant::now);
-                if timeout_at(at, next.changed()).await.is_err() {
-                    break;
-                }
+            tokio::select! {
+                biased;
+                () = keyspace_permit => {}
+                () = self.keys.permit(shard) => {}
             }
-            self.base.send_replace(Some(Instant::now() + BASE_INTERVAL_MAX));
-            *self.base_holder.lock() = Some(shard);
         };
         match own_permit {
             Some(at) => drop(timeout_at(at, base_permit).await),
             None => base_permit.await,
         }
-        self.backlogged.lock().insert(shard);
         let mut shards = self.shards.lock();
         let now = Instant::now();
         let Some(pace) = shards.get_mut(&shard) else { return 1 };
@@ -210,11 +264,11 @@ fn changes_in(request: &Bytes) -> usize {
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
+    use std::future::{pending, ready};
 
     use flotilla_etcd_messages::rpc::{RequestOp, TxnRequest};
     use flotilla_proto::kv_v1::{KeyspaceOp, Put};
     use futures::future::join_all;
-    use tokio::time::sleep;
 
     use super::*;
 
@@ -227,7 +281,8 @@ mod tests {
         let removed = [Cell::new(0), Cell::new(0)];
         let expire = async |shard: u32| {
             loop {
-                let keys = pacer.permit(ShardId(shard)).await * KvLimits::default().expire_keys_max;
+                let keys =
+                    pacer.permit(ShardId(shard), pending()).await * KvLimits::default().expire_keys_max;
                 removed[usize::from(shard > 0)].update(|removed| removed + keys as u64);
                 let _commit = pacer.on_proposed(ShardId(shard));
                 sleep(COMMIT_TIME).await;
@@ -267,8 +322,8 @@ mod tests {
         let expire_leases = async {
             sleep(Duration::from_secs(5)).await;
             for _ in 0..5 {
-                pacer.on_caught_up(quiet);
-                assert!(timeout(3 * BASE_INTERVAL, pacer.permit(quiet)).await.is_ok());
+                pacer.keys.on_caught_up(quiet);
+                assert!(timeout(3 * BASE_INTERVAL, pacer.permit(quiet, pending())).await.is_ok());
                 drop(pacer.on_proposed(quiet));
                 sleep(Duration::from_millis(500)).await;
             }
@@ -278,11 +333,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn keyspace_is_purged_half_of_the_time_whatever_the_backlogs_of_other_keys() {
+        let pacer = ExpiryPacer::default();
+        let shard = ShardId(64);
+        let commands = Cell::new(0);
+        let purge = timeout(Duration::from_secs(SECONDS), async {
+            loop {
+                pacer.permit(shard, ready(())).await;
+                let _commit = pacer.on_proposed(shard);
+                sleep(COMMIT_TIME).await;
+                commands.update(|commands| commands + 1);
+            }
+        });
+        let ((first, others), _) = tokio::join!(removal_rates(&pacer, 0, 0), purge);
+        assert!((80..=110).contains(&(commands.get() / SECONDS)), "{commands:?} commands");
+        assert!((4500..5500).contains(&(first + others)), "{first} and {others} keys/s");
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn slow_commit_lengthens_the_pause_but_a_stuck_one_does_not_stop_other_shards() {
         let pacer = ExpiryPacer::default();
         let started = Instant::now();
         let next_permit = async |shard| {
-            pacer.permit(ShardId(shard)).await;
+            pacer.permit(ShardId(shard), pending()).await;
             (pacer.on_proposed(ShardId(shard)), started.elapsed().as_millis())
         };
         let (commit, _) = next_permit(0).await;
