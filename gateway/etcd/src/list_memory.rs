@@ -86,8 +86,8 @@ impl<'a> ListMemory<'a> {
         self.needed = 0;
         let wanted = std::mem::take(&mut self.wanted);
         if wanted > 0 {
-            let message = "the node has no memory for another large range of this user: read fewer at a time, \
-                           and retry";
+            let message = "the node has no memory for another large range of this user: read fewer at a \
+                           time, and retry";
             let overloaded = |_| error::of_gateway(Error::new(Reason::Overloaded, message));
             Box::pin(timeout_at(self.call.deadline(), self.reserve(wanted))).await.map_err(overloaded)?;
         }
