@@ -10,11 +10,12 @@ use std::time::Duration;
 use flotilla_cloud_migration::command::Kind;
 use flotilla_cloud_migration::restore::{StagedPoint, StandbyAction, StandbyStep};
 use flotilla_cloud_migration::{JobFailure, RestoreRecord, Standby};
-use flotilla_dump::{Base, ManifestAccess, Point};
+use flotilla_dump::{Base, FORMAT, ManifestAccess, Point};
 use flotilla_objstore::{ObjstoreError, RequestOptions, Target, VerifyDepth};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::api::restore::{FollowStep, base_id};
 use flotilla_types::ShardConfig;
+use flotilla_types::cluster_version::THIRD;
 use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::mutants::{self, Mutant};
 use futures::future::try_join_all;
@@ -360,13 +361,19 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Reads every byte of the base at `url`, unless it was recently found damaged.
+    /// Checks that this cluster can load the base at `url`. It reads every byte, unless the base was recently
+    /// found damaged.
     async fn verify_base(&self, url: &str) -> Result<(), RestoreError> {
         self.damaged.lock().retain(|base| base.found_at.elapsed() < DAMAGED_BASE_DELAY);
         if let Some(base) = self.damaged.lock().iter().find(|base| base.url == url) {
             return Err(RestoreError::Standby(base.failure.clone()));
         }
         let dump = open(self.context, url, &self.standby.credentials, RequestOptions::default())?;
+        if self.config.cluster_version < THIRD && dump.get_base_manifest(url).await?.format > FORMAT {
+            let message =
+                "the newer base needs cluster version 3: run `flotilla ctl finalize` on this standby";
+            return Err(RestoreError::Refused(message.to_owned()));
+        }
         let report = Box::pin(dump.verify(VerifyDepth::Deep, |_| ())).await?;
         let Some((_, error)) = report.damaged.into_iter().next() else { return Ok(()) };
         let error = RestoreError::from(error);
