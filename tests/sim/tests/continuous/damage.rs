@@ -7,6 +7,7 @@ use flotilla_dump::{Base, Point};
 use flotilla_proto::restore_v1::RunRequest;
 use flotilla_sim::migration_workload::{MigrationWorkload, url};
 use flotilla_sim::schedule_workload::{self, controller_state};
+use flotilla_sim::upgrade::{PREVIOUS, restart_as};
 use flotilla_types::cluster_version::SUPPORTED;
 use tokio::time::sleep;
 
@@ -73,34 +74,52 @@ async fn standby_follows_and_is_promoted_despite_damage_to_what_it_has_already_r
     assert_eq!(standby.client.get("key").await.unwrap().unwrap().value, "new");
 }
 
+/// Returns the id of a new chain, once that has a base.
+async fn start_chain(source: &Cluster) -> u64 {
+    let old = backups(source).chain.unwrap().id;
+    change_schedule(source, 0, |schedule| (schedule.point_interval_ms, schedule.keep) = (0, 9)).await;
+    change_schedule(source, 0, |schedule| schedule.point_interval_ms = 1000).await;
+    let is_ready = || backups(source).chain.filter(|chain| chain.id > old && chain.base != 0);
+    wait_until("a new chain", is_ready).await.id
+}
+
+fn followed_chain(standby: &Cluster) -> Option<u64> {
+    let chain_of = |node: &flotilla_node::Node| {
+        let group = node.replicas().controller()?;
+        Some(group.machine().latest_restore()?.open_standby()?.base.chain)
+    };
+    standby.world.hosts().filter_map(|(_, host)| host.with_node(chain_of).flatten()).max()
+}
+
 #[tokio::test(start_paused = true)]
 async fn standby_keeps_its_data_until_a_new_chain_has_an_intact_base() {
     let (source, standby) = Box::pin(source_and_standby([SUPPORTED; 2])).await;
-    let start_chain = async || {
-        let old = backups(&source).chain.unwrap().id;
-        change_schedule(&source, 0, |schedule| (schedule.point_interval_ms, schedule.keep) = (0, 9)).await;
-        change_schedule(&source, 0, |schedule| schedule.point_interval_ms = 1000).await;
-        let is_ready = || backups(&source).chain.filter(|chain| chain.id > old && chain.base != 0);
-        wait_until("a new chain", is_ready).await.id
-    };
-    let followed_chain = || {
-        let chain_of = |node: &flotilla_node::Node| {
-            let group = node.replicas().controller()?;
-            Some(group.machine().latest_restore()?.open_standby()?.base.chain)
-        };
-        standby.world.hosts().filter_map(|(_, host)| host.with_node(chain_of).flatten()).max()
-    };
     sleep(5 * SECOND).await;
-    let first = followed_chain();
+    let first = followed_chain(&standby);
     standby.world.set_store_reachable(false);
-    start_chain().await;
+    start_chain(&source).await;
     source.world.object_store.damage(&newest_file(&source), |bytes| Some(vec![0; bytes.len()]));
     standby.world.set_store_reachable(true);
     sleep(60 * SECOND).await;
-    assert_eq!(followed_chain(), first);
+    assert_eq!(followed_chain(&standby), first);
 
-    let intact = start_chain().await;
-    wait_until("the standby reloads", || followed_chain().filter(|chain| *chain == intact)).await;
+    let intact = start_chain(&source).await;
+    wait_until("the standby reloads", || followed_chain(&standby).filter(|chain| *chain == intact)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn standby_keeps_its_data_until_it_has_the_cluster_version_of_a_new_base() {
+    let (source, standby) = Box::pin(source_and_standby([SUPPORTED, PREVIOUS])).await;
+    let first = followed_chain(&standby);
+    let newer = start_chain(&source).await;
+    sleep(30 * SECOND).await;
+    assert_eq!(followed_chain(&standby), first);
+
+    for id in standby.world.host_ids() {
+        restart_as(&standby.world, id, SUPPORTED).await;
+    }
+    standby.client.admin().finalize(SUPPORTED.max).await.unwrap();
+    wait_until("the standby reloads", || followed_chain(&standby).filter(|chain| *chain == newer)).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -188,7 +188,7 @@ async fn standby_and_source_are_finalized_while_the_backup_runs() {
     Box::pin(assert_cutover_keeps_a_write(&source, &standby)).await;
 }
 
-/// These cluster versions have the same backup format.
+/// Without etcd keyspaces, these cluster versions dump the same rows.
 #[tokio::test(start_paused = true)]
 async fn standby_follows_a_source_with_another_cluster_version() {
     for releases in [[PREVIOUS, SUPPORTED], [SUPPORTED, PREVIOUS]] {
