@@ -113,7 +113,7 @@ test-all: test ## run the four targets above
 deps: ## install the programs of check, test-interop and test-root; as root, also Debian packages
 	@scripts/tool.sh --all
 
-test-long: bootstrap ## run the slow tests: larger models, a million keys, every chaos fault
+test-long: bootstrap ## run the slow tests: larger models, 100 seeds, a million keys, every chaos fault
 	@cargo test $(WORKSPACE) --no-fail-fast --test model --test sim --test e2e --test e2e_extended \
 		--test cli --test lab -- --ignored --skip two_gigabytes --test-threads 1
 

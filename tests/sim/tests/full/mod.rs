@@ -17,6 +17,7 @@ use crate::{
 mod scale;
 
 #[test]
+#[ignore = "long: run by make test-long"]
 fn hundred_seeds_pass_and_cover_every_common_event() {
     let results = assert_passes(&seed_runner(101..=200));
     assert!(results.checks_coverage(), "the batch is too small for the coverage check");
