@@ -16,7 +16,7 @@ pub const FIRST: u32 = 1;
 /// The cluster version of release 0.2.0.
 pub const SECOND: u32 = 2;
 
-/// The cluster version of the release after 0.2.0.
+/// The cluster version of release 0.3.0.
 pub const THIRD: u32 = 3;
 
 /// The cluster versions of this build. The lowest never changes.
