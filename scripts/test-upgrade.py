@@ -1,6 +1,6 @@
 """Follows an operator from the previous release to this one, with secure clusters, backups and standbys.
 
-    test-upgrade.py OLD_FLOTILLA NEW_FLOTILLA
+    test-upgrade.py OLD_FLOTILLA NEW_FLOTILLA ETCDCTL
 
 test-upgrade.sh runs it with the previous release's Python client on the path. That client, the previous release's
 command line and redis-py keep writing. The clusters listen above BASE_PORT (9300).
@@ -26,7 +26,7 @@ import flotilla
 import redis
 from redis.exceptions import ClusterDownError, ExecAbortError, TryAgainError
 
-OLD, NEW = sys.argv[1:3]
+OLD, NEW, ETCDCTL = sys.argv[1:4]
 DIR = pathlib.Path(tempfile.mkdtemp(prefix="flotilla-upgrade-"))
 PORTS = itertools.count(int(os.environ.get("BASE_PORT", 9300)), 10)
 MANY_KEYS = "for i = 1, 20000 do redis.call('set', '{large}' .. i, i) end"
@@ -84,6 +84,10 @@ class Cluster:
         ca, cert, key = self.root
         tls = {"ssl": True, "ssl_ca_certs": ca, "ssl_certfile": cert, "ssl_keyfile": key}
         return redis.Redis("127.0.0.1", self.port + 200 + node, socket_timeout=60, retry=None, **tls)
+
+    def etcdctl(self):
+        ca, cert, key = self.root
+        return [ETCDCTL, "--endpoints", f"127.0.0.1:{self.port + 401}", "--cacert", ca, "--cert", cert, "--key", key]
 
     def follow(self, backup):
         self.run(OLD, "restore", backup, "--follow")
@@ -171,12 +175,10 @@ def back_up(cluster, binary, name):
     return DIR / name, expected
 
 
-def restore(name, binary, backup, expected):
-    cluster = Cluster(name, binary, nodes=1)
+def restore(cluster, binary, backup, expected):
     cluster.run(binary, "backup", "verify", backup, "--deep")
     cluster.run(binary, "restore", backup)
     cluster.check(expected)
-    return cluster
 
 
 def step(text):
@@ -215,6 +217,8 @@ with cleanup:
         source.run(NEW, "ctl", "move", 0, "--release")
         source.run(NEW, "lock", "other-lock", "--", "true")
         source.redis().eval(MANY_KEYS, 0)
+        source.refuses("flotilla ctl finalize", NEW, "etcd", "create", "tenant")
+        source.refuses("flotilla ctl finalize", *source.etcdctl(), "put", "key", "early")
         new_backup = back_up(source, NEW, "new-backup")
         standby.follow(continuous)
 
@@ -225,16 +229,22 @@ with cleanup:
         source.redis().eval(MANY_KEYS, 0)
         source.run(NEW, "ctl", "move", 0, 1, "--wait")
         source.run(NEW, "ctl", "move", 0, "--release")
+        for value in ("first", "second"):
+            source.run(*source.etcdctl(), "put", "key", value)
         source.restart(3, NEW, signal.SIGKILL)
+        finalized_backup = back_up(source, NEW, "finalized-backup")
     source.check(acknowledged)
     source.cut_over(standby)
     standby.check(acknowledged)
     assert standby.redis().get("{large}20000") == b"20000"
     standby.run(OLD, "--token", token, "get", "python")
+    assert standby.run(*standby.etcdctl(), "get", "key", "--rev", 2).split() == ["key", "first"]
 
-    step("each release restores the other's backup")
-    restore("from-old", NEW, *old_backup)
-    rolled_back = restore("from-new", OLD, *new_backup)
+    step("each release restores the other's backup, unless it is from after finalize")
+    restore(Cluster("from-old", NEW, nodes=1), NEW, *old_backup)
+    rolled_back = Cluster("from-new", OLD, nodes=1)
+    rolled_back.refuses("upgrade flotilla", OLD, "restore", finalized_backup[0])
+    restore(rolled_back, OLD, *new_backup)
 
     step("a cluster of the previous release cuts over to a new one of this release")
     successor = Cluster("successor", NEW, nodes=1)

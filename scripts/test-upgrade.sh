@@ -16,6 +16,7 @@ shift
 readonly TARGET NEW=$TARGET/debug SOURCE=$TARGET/previous/$COMMIT
 readonly OLD=$SOURCE/target/debug
 PYTHON=$(scripts/tool.sh python)
+ETCDCTL=$(scripts/tool.sh etcdctl)
 
 if [ ! -d "$SOURCE" ]; then
     mkdir -p "$SOURCE.new"
@@ -26,7 +27,7 @@ env -u CARGO_TARGET_DIR -u MAKEFLAGS FLOTILLA_COMMIT="${COMMIT:0:9}" make -C "$S
 "$PYTHON" -m pip install --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation --upgrade \
     --target "$SOURCE/site" "$SOURCE/client/python"
 
-PYTHONPATH=$SOURCE/site "$PYTHON" scripts/test-upgrade.py "$OLD/flotilla" "$NEW/flotilla"
+PYTHONPATH=$SOURCE/site "$PYTHON" scripts/test-upgrade.py "$OLD/flotilla" "$NEW/flotilla" "$ETCDCTL"
 for clients in "$NEW" "$OLD"; do
     "$clients/flotilla-lab" chaos --old-binary "$OLD/flotilla" --binary "$NEW/flotilla" \
         --redis --clients 16 --rate 500 --seconds 150 "$@"
