@@ -1,8 +1,9 @@
 //! [`LeaderCall`]: any unary request in the retry loop.
 
+use std::any::Any;
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::Code;
+use flotilla_proto::ctrl_v1::{Code, LeaderHint};
 use flotilla_proto::kv_v1::Consistency;
 use flotilla_proto::rpc::{Redirect, Unary};
 use flotilla_types::ShardId;
@@ -22,6 +23,7 @@ use crate::retry_loop::{RetryableRequest, call_with_retry, rpc};
 use crate::rpc::{RpcClient, RpcFuture};
 
 type SendAttempt<R> = Box<dyn Fn(RpcClient, &AttemptTarget) -> RpcFuture<R> + Send + Sync>;
+type AnyResponse = Box<dyn Any + Send>;
 
 /// A request that is sent again until the leader answers or the client's timeout has passed.
 ///
@@ -81,6 +83,43 @@ impl<R: Redirect> LeaderCall<R> {
 
     /// Like [`Self::run`], but waits out a cutover if `client` is [pinned](Client::pinned), and then fails.
     pub(crate) fn run_pinned(self, client: &Client) -> BoxFuture<'_, Result<R, ClientError>> {
+        let Self { description, send, classify, shard, is_write, attempt_timeout, work_time, poll_time } =
+            self;
+        let answer = move |response: R| match response.redirect() {
+            Some(leader) => Answer::Redirect(leader),
+            None => Answer::Handled(match classify(response) {
+                AttemptOutcome::Done(response) => AttemptOutcome::Done(Box::new(response) as AnyResponse),
+                refusal => refusal.cast_refusal(),
+            }),
+        };
+        let send: SendAttempt<Answer> =
+            Box::new(move |node, target| Box::pin(send(node, target).map_ok(answer)));
+        let call = ErasedCall { description, send, shard, is_write, attempt_timeout, work_time, poll_time };
+        let downcast =
+            |response: AnyResponse| *response.downcast::<R>().expect("`answer` has boxed this type");
+        Box::pin(call.run(client).map_ok(downcast))
+    }
+}
+
+/// A [`LeaderCall`] without the type of its response, so that the retry loop is compiled once for all types.
+struct ErasedCall {
+    description: String,
+    send: SendAttempt<Answer>,
+    shard: Option<ShardId>,
+    is_write: bool,
+    attempt_timeout: Duration,
+    work_time: Duration,
+    poll_time: Duration,
+}
+
+/// The response to one attempt.
+enum Answer {
+    Redirect(LeaderHint),
+    Handled(AttemptOutcome<AnyResponse>),
+}
+
+impl ErasedCall {
+    fn run(self, client: &Client) -> BoxFuture<'_, Result<AnyResponse, ClientError>> {
         Box::pin(async move {
             let options = match self.shard {
                 Some(shard) => client.call_options(shard, client.deadline()),
@@ -92,7 +131,11 @@ impl<R: Redirect> LeaderCall<R> {
         })
     }
 
-    async fn send_once(&self, context: &ClientContext, target: &AttemptTarget) -> Result<R, EndpointError> {
+    async fn send_once(
+        &self,
+        context: &ClientContext,
+        target: &AttemptTarget,
+    ) -> Result<Answer, EndpointError> {
         let node = context.connections.rpc_client(&target.address, target.remaining())?;
         // Only the known leader is asked to wait, so that the silence of any other replica is noticed early.
         let is_leader = context.topology.leader(target.gid).as_ref() == Some(&target.address);
@@ -107,8 +150,8 @@ impl<R: Redirect> LeaderCall<R> {
     }
 }
 
-impl<R: Redirect> RetryableRequest for LeaderCall<R> {
-    type Response = R;
+impl RetryableRequest for ErasedCall {
+    type Response = AnyResponse;
 
     fn describe(&self) -> String {
         self.description.clone()
@@ -118,16 +161,17 @@ impl<R: Redirect> RetryableRequest for LeaderCall<R> {
         self.work_time
     }
 
-    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<R> {
-        let response = match self.send_once(context, target).await {
-            Ok(response) => response,
-            Err(failure) if failure.kind == EndpointErrorKind::Malformed => {
-                return AttemptOutcome::AdminRefused { code: Code::Invalid, message: failure.detail };
+    async fn attempt(&self, context: &ClientContext, target: &AttemptTarget) -> AttemptOutcome<AnyResponse> {
+        match self.send_once(context, target).await {
+            Ok(Answer::Handled(outcome)) => outcome,
+            Ok(Answer::Redirect(leader)) => {
+                context.topology.set_controllers(&leader.controllers);
+                redirect_to_leader(leader)
             }
-            Err(failure) => return AttemptOutcome::Failed(failure),
-        };
-        let Some(leader) = response.redirect() else { return (self.classify)(response) };
-        context.topology.set_controllers(&leader.controllers);
-        redirect_to_leader(leader)
+            Err(failure) if failure.kind == EndpointErrorKind::Malformed => {
+                AttemptOutcome::AdminRefused { code: Code::Invalid, message: failure.detail }
+            }
+            Err(failure) => AttemptOutcome::Failed(failure),
+        }
     }
 }
