@@ -50,7 +50,7 @@
 //! # Guarantees
 //!
 //! * Single-key operations are linearizable and transactions are strictly serializable, also while shards
-//!   move. The exception is [`Client::get_stale`]. A [`Scan`] is not a point-in-time read.
+//!   move. The exception is [`Client::get_stale`]. A [`Scan`] of several pages is not a point-in-time read.
 //! * A [`Watch`] returns each change once, in order for each key, or fails with [`ClientError::Compacted`].
 //! * A write is acknowledged only after a quorum of its group has fsynced it.
 //! * One call applies its write at most once. Every retry carries the same write id, and the cluster uses the
@@ -117,10 +117,10 @@
 //!
 //! The private modules are organized as follows:
 //!
-//! * `client`, `counters`, `ttl`, `scan`, `txn`, `transact`, `watch`, `admin`, `lock` and `status` implement
-//!   the public operations.
+//! * `client`, `counters`, `ttl`, `scan`, `prefix`, `txn`, `transact`, `watch`, `admin`, `lock` and `status`
+//!   implement the public operations, and `export` reads for `flotilla export`.
 //! * `retry_loop` and `retry` run the retry loop, and `attempt` classifies replies for it. `leader_call`
-//!   adapts any administrative request to that loop, and `rpc` sends it once.
+//!   adapts any unary request to that loop, and `rpc` sends it once.
 //! * `stream` and `inflight` multiplex operations over one gRPC stream per node; `connections` creates the
 //!   gRPC clients. `local` calls the node in whose process the client runs.
 //! * `topology` caches the config, the registry and each group's leader, and `topology_updates` keeps the
