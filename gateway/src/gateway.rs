@@ -1,5 +1,4 @@
-//! [`Gateway`]: its clients and its lifecycle. The operations are in `operations`, `load`, `scan`, `watch`
-//! and `lock`.
+//! [`Gateway`]: its clients and its lifecycle. The other modules add its operations.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};

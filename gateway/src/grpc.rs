@@ -264,7 +264,7 @@ impl Kv for Handler {
         let timer = RequestTimer::start(&*self.0.metrics().grpc, Operation::Watch);
         let responses = self.0.watch(&call, message, RESPONSE_EVENTS_MAX).await;
         timer.finish(outcome_of(&responses));
-        Ok(Response::new(responses?.map(|response| Ok(response?)).boxed()))
+        Ok(Response::new(responses?.map(|response| Ok(response?.into_message())).boxed()))
     }
 }
 

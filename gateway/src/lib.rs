@@ -1,7 +1,7 @@
 //! The gateway: APIs for clients that know nothing of shards, groups and leaders. Every node runs one.
 //!
 //! ```text
-//!   gRPC (flotilla.v1.Kv)    HTTP (/v1/kv)    Redis (flotilla-redis)
+//!   gRPC (flotilla.v1.Kv)    HTTP (/v1/kv)    Redis and etcd (their own crates)
 //!             \               /________________/
 //!                  Gateway            permissions, deadlines, per-connection limits
 //!             /       |       \
@@ -60,4 +60,4 @@ pub use key_sets::KeySetReader;
 pub use load::KeyReservation;
 pub use operations::Memory;
 pub use scan::Scan;
-pub use watch::{RangeIndex, WatchStream};
+pub use watch::RangeIndex;

@@ -37,7 +37,7 @@ pub(super) async fn watch(gateway: &Gateway, request: ApiRequest) -> Result<Resp
     let keys_only = keys_only.flag()?;
     let list = list.flag()?;
     let watch = v1::WatchRequest { key, prefix, start, end, cursor, keys_only, list };
-    let responses = gateway.watch_responses(&request.call, watch, 1).await?;
+    let responses = gateway.watch(&request.call, watch, 1).await?;
     let quota = request.call.quota;
     let messages =
         responses.map(move |item| Ok::<_, Infallible>(quota.track(message(item, keys_only).into())));

@@ -39,7 +39,7 @@ use flotilla_server::quota::{CLIENT_WATCHES_MAX, MemoryPermit, NODE_WATCHES_MAX}
 use flotilla_types::keys::{RESERVED_MESSAGE, is_reserved};
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
-use futures::stream::{self, BoxStream, Stream, StreamExt};
+use futures::stream::{self, Stream, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -66,9 +66,6 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 const ONE_SHARD_SUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The least time between two subscriptions of one watcher.
 const SUBSCRIBE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The responses of a watch. The last item is always an error. Dropping the stream ends the watch.
-pub type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Error>>;
 
 /// A response, which counts against its connection's memory until the reader takes it.
 type Queued = (Response, Option<MemoryPermit>);
@@ -122,24 +119,14 @@ enum Reading {
 
 impl Gateway {
     /// Starts a watch whose responses have up to `events_max` events, and returns once it is established.
+    /// The last item of the stream is always an error. Dropping the stream ends the watch.
     ///
     /// # Errors
     /// Fails if the request is invalid, if the caller may not read all of its keys, if the connection or the
     /// node has too many watches, or if a shard is unavailable for 10 seconds. Fails with
     /// [`Reason::Compacted`] if the cursor is too old. The stream ends for the same reasons, and when the
     /// node shuts down.
-    pub async fn watch(
-        &self,
-        call: &Call,
-        request: v1::WatchRequest,
-        events_max: usize,
-    ) -> Result<WatchStream, Error> {
-        let responses = self.watch_responses(call, request, events_max).await?;
-        Ok(responses.map(|response| response.map(Response::into_message)).boxed())
-    }
-
-    /// Like [`Self::watch`], but the responses keep the parts that they share with other watches.
-    pub(crate) async fn watch_responses(
+    pub(crate) async fn watch(
         &self,
         call: &Call,
         request: v1::WatchRequest,

@@ -126,7 +126,7 @@ impl Response {
             .map_or("", |cursor| cursor.text.get_or_init(|| cursor.value.to_string()).as_str())
     }
 
-    pub(super) fn into_message(self) -> v1::WatchResponse {
+    pub fn into_message(self) -> v1::WatchResponse {
         let events = self.events.iter().map(|event| event.message.clone()).collect();
         v1::WatchResponse { events, cursor: self.cursor_text().to_owned() }
     }
