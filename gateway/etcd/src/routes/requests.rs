@@ -147,10 +147,14 @@ impl Requests {
 
     async fn next_json(&mut self, name: &str) -> Result<Option<Bytes>, Status> {
         loop {
+            // The parser calls a number that lacks its next digit invalid, and not incomplete.
+            let may_lack_digit = self.buffer.last().is_some_and(|byte| b"+-.eE".contains(byte));
             let mut values = serde_json::Deserializer::from_slice(&self.buffer).into_iter::<IgnoredAny>();
             match (values.next(), values.byte_offset()) {
                 (Some(Ok(_)), end) => return json::decode(name, &self.buffer.split_to(end)).map(Some),
-                (Some(Err(error)), _) if !error.is_eof() => return Err(json::malformed(&error)),
+                (Some(Err(error)), _) if !error.is_eof() && !may_lack_digit => {
+                    return Err(json::malformed(&error));
+                }
                 (Some(Err(_)), _) if self.buffer.len() > STREAMED_JSON_BYTES_MAX => return Err(too_large()),
                 (Some(Err(_)), _) => {}
                 (None, _) => self.buffer.clear(),
