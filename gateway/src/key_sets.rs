@@ -302,7 +302,7 @@ impl KeySetReader {
         let mut txn = Txn { compares: self.compares(), ..Txn::default() };
         txn.then_ops.extend(keys.into_iter().map(|key| Op { kind: Some(Kind::Delete(Delete { key })) }));
         let op = Op { kind: Some(Kind::Txn(txn)) };
-        let reply = Box::pin(self.gateway.execute(&self.call, op, String::new(), Memory::Preferred)).await?;
+        let reply = Box::pin(self.gateway.execute(&self.call, op, Memory::Preferred)).await?;
         Ok(reply.code() == Code::Ok)
     }
 

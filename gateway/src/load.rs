@@ -142,7 +142,7 @@ impl Gateway {
         let then_ops =
             keys.into_iter().map(|key| Op { kind: Some(Kind::Get(Get { key, any_type: true })) }).collect();
         let op = Op { kind: Some(Kind::Txn(Txn { then_ops, ..Txn::default() })) };
-        match self.execute(call, op, String::new(), Memory::Preferred).await {
+        match self.execute(call, op, Memory::Preferred).await {
             Ok(reply) => Ok(reply.results),
             Err(error) if error.is_outcome_unknown() => Err(Error { reason: Reason::Unavailable, ..error }),
             Err(error) => Err(error),

@@ -169,17 +169,11 @@ impl Gateway {
     ///
     /// # Errors
     /// Fails without an effect, unless [`Error::is_outcome_unknown`] is true.
-    pub async fn execute(
-        &self,
-        call: &Call,
-        mut op: Op,
-        idempotency_key: String,
-        memory: Memory,
-    ) -> Result<Reply, Error> {
+    pub async fn execute(&self, call: &Call, mut op: Op, memory: Memory) -> Result<Reply, Error> {
         if let Some(Kind::Txn(txn)) = &mut op.kind {
             blocking_if(txn.op_count() > TxnLimits::PUBLIC.ops(), || self.mark_if_large(txn))?;
         }
-        self.send(call, op, idempotency_key, Size::Small, memory).await
+        self.send(call, op, String::new(), Size::Small, memory).await
     }
 
     /// Lets `txn` use this node's [limits](Self::txn_limits). [`Self::execute`] does that by itself, unless

@@ -182,7 +182,7 @@ async fn write_if(
     let compares = vec![Compare { key: key.clone(), condition: Some(condition) }];
     let txn = Txn { compares, then_ops: vec![Op { kind: Some(write) }], ..Txn::default() };
     let op = Op { kind: Some(Kind::Txn(txn)) };
-    let reply = Box::pin(dashboard.gateway.execute(call, op, String::new(), Memory::Required)).await?;
+    let reply = Box::pin(dashboard.gateway.execute(call, op, Memory::Required)).await?;
     Ok(reply.code() == Code::Ok)
 }
 

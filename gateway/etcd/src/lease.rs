@@ -159,7 +159,7 @@ impl EtcdServer {
             let ttl_ms = ttl.unsigned_abs().saturating_mul(1000);
             let renewal = KeepAlive { key: row_key, ttl_ms, expected_version: row_version };
             let op = Op { kind: Some(Kind::KeepAlive(renewal)) };
-            let reply = self.gateway().execute(&tenant.call, op, String::new(), Memory::Preferred).await;
+            let reply = self.gateway().execute(&tenant.call, op, Memory::Preferred).await;
             match reply.map_err(error::of_gateway)?.code() {
                 Code::Ok => return Ok(LeaseKeepAliveResponse { header, id, ttl }),
                 // The id belongs to a new lease.

@@ -106,7 +106,7 @@ pub(super) async fn execute(executor: &Executor, batches: &[Arc<AtomicBatch>]) -
 async fn send_op(executor: &Executor, call: &Call, op: Kind) -> Result<Reply, Error> {
     match op {
         Kind::Get(get) => executor.gateway().load_key(call, get).await,
-        op => executor.gateway().execute(call, Op { kind: Some(op) }, String::new(), Memory::Preferred).await,
+        op => executor.gateway().execute(call, Op { kind: Some(op) }, Memory::Preferred).await,
     }
 }
 

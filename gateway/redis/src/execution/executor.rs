@@ -322,7 +322,7 @@ impl Executor {
     pub async fn send_txn(&self, call: &Call, txn: Txn) -> Result<Reply, Error> {
         let is_read_only = txn.is_read_only();
         let op = Op { kind: Some(Kind::Txn(txn)) };
-        Box::pin(self.gateway().execute(call, op, String::new(), Memory::Preferred)).await.map_err(|error| {
+        Box::pin(self.gateway().execute(call, op, Memory::Preferred)).await.map_err(|error| {
             let has_no_effect = is_read_only && error.is_outcome_unknown();
             if has_no_effect { Error { reason: Reason::Unavailable, ..error } } else { error }
         })

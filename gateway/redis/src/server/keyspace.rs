@@ -479,7 +479,7 @@ pub(crate) async fn delete_keys(
             txn.then_ops.push(Op { kind: Some(Kind::Delete(Delete { key: key.clone() })) });
         }
         let op = Op { kind: Some(Kind::Txn(txn)) };
-        match Box::pin(gateway.execute(call, op, String::new(), Memory::Required)).await {
+        match Box::pin(gateway.execute(call, op, Memory::Required)).await {
             Ok(_) => deleted += count,
             Err(error) if error.is_outcome_unknown() => return (deleted + count, Err(error)),
             Err(error) if error.reason == Reason::TooLarge && count > 1 => count /= 2,

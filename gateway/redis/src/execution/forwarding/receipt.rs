@@ -109,7 +109,7 @@ impl Pool {
     }
 
     async fn execute(&self, call: &Call, op: Kind) -> Result<Reply, Error> {
-        Box::pin(self.gateway.execute(call, Op { kind: Some(op) }, String::new(), Memory::Preferred)).await
+        Box::pin(self.gateway.execute(call, Op { kind: Some(op) }, Memory::Preferred)).await
     }
 
     /// Empties `row` unless the home has filled it, so that the home cannot commit its window any more.
