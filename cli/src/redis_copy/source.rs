@@ -118,7 +118,8 @@ impl Source {
     /// Returns the sums over all servers and databases.
     pub fn total(&self) -> KeyCount {
         let counts = || self.servers.iter().flat_map(|server| server.databases.values());
-        KeyCount { keys: counts().map(|it| it.keys).sum(), expiring: counts().map(|it| it.expiring).sum() }
+        let sum = |count: fn(&KeyCount) -> u64| counts().map(count).fold(0, u64::saturating_add);
+        KeyCount { keys: sum(|it| it.keys), expiring: sum(|it| it.expiring) }
     }
 
     /// Returns the databases of the cluster that are to equal the source's, whether or not they have keys.
