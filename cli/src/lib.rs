@@ -82,6 +82,7 @@ pub use ctl::spec::parse as parse_group_spec;
 pub use flotilla_admin::health::assess as cluster_health;
 pub use process::find_running as running_node;
 pub use progress::Progress;
+pub use redis_copy::parse_source_reply;
 pub use stop::{ShutdownSignals, stop as stop_nodes};
 pub use up::start_missing as start_missing_nodes;
 

@@ -20,6 +20,7 @@ use flotilla_dump::escape;
 
 pub use self::connection::Connection;
 use self::reader::Reader;
+pub use self::source::parse_source_reply;
 pub use self::writer::Writer;
 use crate::lines::RedisCommand;
 

@@ -281,6 +281,15 @@ fn key_counts(keyspace: &Info, only_database: Option<i64>) -> Result<KeyCounts> 
     Ok(counts)
 }
 
+/// Parses `text` as a reply to `INFO` and to `CLUSTER NODES`, and discards the results. For the fuzz targets.
+pub fn parse_source_reply(text: &str) {
+    let fields = text.lines().filter_map(|line| line.split_once(':'));
+    let info: Info = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    let _ = (sentinel_error("", &info), incompleteness(&info), key_counts(&info, None));
+    ClusterNode::parse_all(text).filter(ClusterNode::may_have_keys).for_each(|node| drop(node.address(true)));
+    let _ = own_slots("", text).and_then(|slots| slot_owners(&[slots]));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
