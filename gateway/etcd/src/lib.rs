@@ -35,5 +35,5 @@ mod traffic;
 mod uncreated;
 mod watch;
 
-pub use routes::{EtcdPort, KeyspaceService};
+pub use routes::{EtcdPort, KeyspaceService, read_watch_requests};
 pub use server::EtcdServer;

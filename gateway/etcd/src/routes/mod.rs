@@ -262,6 +262,14 @@ impl EtcdPort {
     }
 }
 
+/// Returns the messages in the `body` of a watch, in their protobuf encoding. For the fuzz targets.
+#[doc(hidden)]
+pub fn read_watch_requests(body: Body, is_json: bool) -> methods::Messages<Bytes> {
+    let json = methods::for_json("/v3/watch").ok().and_then(|method| Format::json(method, None));
+    let format = json.filter(|_| is_json).unwrap_or(Format::Grpc);
+    Requests::new(body, format, ClientQuota::standalone(), MESSAGE_BYTES_MAX).into_stream()
+}
+
 /// Returns when the call with `head` times out, if its client has said so.
 fn deadline(head: &Parts) -> Option<Instant> {
     grpc_timeout::of(&head.headers).map(|timeout| Instant::now() + timeout)
