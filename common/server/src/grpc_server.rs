@@ -88,6 +88,13 @@ pub fn is_grpc(headers: &http::HeaderMap) -> bool {
     headers.get(http::header::CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
 }
 
+/// Returns the body that a handler reads if a client sends `request`. For the fuzz targets.
+#[doc(hidden)]
+pub fn receive(request: Request<Body>, quota: &ClientQuota) -> Body {
+    let footprint = quota.footprint();
+    request_memory::meter(gzip::decompress(request, quota, &footprint), quota.clone(), footprint).into_body()
+}
+
 /// The extension of a request that arrived over a simulated network, where nodes have no certificates.
 #[derive(Clone)]
 pub(crate) struct Simulated;
