@@ -84,7 +84,7 @@ pub use encryption::{BACKUP_KEY_VAR, BackupKey, EncryptingWriter, Keyring};
 pub use error::ObjstoreError;
 pub use gc::Orphans;
 pub use http::InProcessService;
-pub use retry::{FailureClass, RetryPolicy};
+pub use retry::{FailureClass, RequestFailure, RetryPolicy};
 pub use server::{MigrationStore, ServerOptions};
 pub use target::{
     Backend, Bucket, Download, ListedObject, ListedUpload, Location, ObjectMeta, RequestOptions, StoredBytes,
