@@ -27,6 +27,8 @@ mod tests;
 mod tree;
 
 pub use commands::export;
+pub use commands::script::run_script;
+pub use execution::forwarding::reencode_outcome;
 pub use execution::local_replicas::{LocalRead, LocalReplicas};
 pub use resp::parser;
 pub use resp::value::{Protocol, Value};

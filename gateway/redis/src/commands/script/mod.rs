@@ -30,8 +30,8 @@ mod vm;
 mod watchdog;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -205,6 +205,18 @@ impl Scripts {
     pub fn kill(&self, caller: &Caller) -> bool {
         self.0.watchdog.kill(caller)
     }
+}
+
+/// Runs the script `text`, which must use no key, with one `argument`. Returns `None` unless it ends with a
+/// reply. For the fuzz targets.
+#[doc(hidden)]
+pub fn run_script(text: &'static str, argument: &[u8]) -> Option<Value> {
+    static SCRIPTS: LazyLock<Scripts> = LazyLock::new(|| Scripts::new(&Environment::real()));
+    let caller = Caller::unrestricted();
+    let args = ["eval".into(), text.into(), "0".into(), Bytes::copy_from_slice(argument)];
+    let mut overlay = Overlay::new(1);
+    overlay.begin_batch(&caller);
+    SCRIPTS.prepare(&caller, &args, NamedBy::Text, Mode::ReadWrite).ok()?.run(&mut overlay).ok()
 }
 
 /// One call of a script.

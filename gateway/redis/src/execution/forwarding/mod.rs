@@ -63,6 +63,7 @@ use tokio::time::{Instant, sleep, timeout};
 pub(crate) use self::forwarded::{Forwarded, Receipts, declined};
 use self::receipt::{ABORT_TIMEOUT, Pool};
 use self::sender::Sender;
+pub use self::wire::reencode_outcome;
 use crate::commands::table::Flags;
 use crate::execution::batch::{self, Action, AtomicBatch, BatchOutcome};
 use crate::execution::blocking::{Wait, may_block};

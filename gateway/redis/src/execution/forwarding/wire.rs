@@ -104,6 +104,12 @@ pub(super) fn decode_outcome(Outcome { reason, mut value }: Outcome) -> Option<B
     }
 }
 
+/// Decodes the `value` of an [`Outcome`] and encodes it again, unless it is malformed. For the fuzz targets.
+#[doc(hidden)]
+pub fn reencode_outcome(value: Bytes) -> Option<Bytes> {
+    decode_outcome(Outcome { reason: None, value }).map(|outcome| encode_outcome(outcome).value)
+}
+
 fn encode(value: Value, out: &mut Vec<u8>) {
     let mut header = |kind: u8, number: u64| {
         out.put_u8(kind);
