@@ -242,6 +242,7 @@ impl ShardWriteBatch<'_, '_> {
             self.rows.delete(RowKey::IdempotencyExpiry { prefix, at_ms, id }.encode());
             crate::write_batch::subtract(&mut self.state.idempotency_bytes, bytes);
             shares::release(&mut self.state.idempotency_ledger, old.account, bytes);
+            self.state.prune_large_replies(old.account);
             if self.is_discardable(&old, stored.len()) {
                 self.rows.delete(RowKey::LargeReply { prefix, account: old.account, at_ms, id }.encode());
             }

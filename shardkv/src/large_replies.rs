@@ -58,17 +58,12 @@ fn next_discard(
     if state.large_replies.is_empty() {
         return None;
     }
-    let ledger = &state.idempotency_ledger;
     let capacity = limits.idempotency_bytes_max;
     let is_reached = |bytes: u64, limit: u64| bytes >= limit / 8 * eighths;
-    let usage = Usage::of(ledger, writer, capacity);
+    let usage = Usage::of(&state.idempotency_ledger, writer, capacity);
     let own = state.large_replies.get_key_value(&writer);
     let own = own.filter(|_| writer != UNMETERED && is_reached(usage.held, usage.share));
-    let held = |account: Account| match account {
-        UNMETERED => state.idempotency_bytes.saturating_sub(ledger.values().sum()),
-        _ => ledger.get(&account).copied().unwrap_or(0),
-    };
-    let largest = || state.large_replies.iter().max_by_key(|(account, _)| held(**account));
+    let largest = || state.large_replies.iter().max_by_key(|(account, _)| state.record_bytes_of(**account));
     let (account, expiry_ms) =
         own.or_else(|| is_reached(state.idempotency_bytes, capacity).then(largest).flatten())?;
     Some((*account, discard_time_ms(limits, *expiry_ms)))
@@ -77,6 +72,23 @@ fn next_discard(
 /// Returns the time from which the reply of a record that expires at `expiry_ms` may be discarded.
 fn discard_time_ms(limits: &KvLimits, expiry_ms: u64) -> u64 {
     expiry_ms.saturating_add(limits.discardable_reply_age_ms).saturating_sub(limits.idempotency_retention_ms)
+}
+
+impl ShardState {
+    /// Returns the size of the idempotency records of `account`.
+    fn record_bytes_of(&self, account: Account) -> u64 {
+        match account {
+            UNMETERED => self.idempotency_bytes.saturating_sub(self.idempotency_ledger.values().sum()),
+            _ => self.idempotency_ledger.get(&account).copied().unwrap_or(0),
+        }
+    }
+
+    /// Removes `account` from [`Self::large_replies`] if it has no records left. Every write copies that map.
+    pub(crate) fn prune_large_replies(&mut self, account: Account) {
+        if self.large_replies.contains_key(&account) && self.record_bytes_of(account) == 0 {
+            self.large_replies.remove(&account);
+        }
+    }
 }
 
 impl ShardKv {

@@ -2,9 +2,11 @@
 
 use flotilla_shardkv::KvLimits;
 use flotilla_shardkv::api::{Code, IdempotencyKey, Reply};
-use flotilla_shardkv_testkit::cluster::{append, atomic, get, put};
-use flotilla_types::ShardId;
+use flotilla_shardkv::rows::RowKey;
+use flotilla_shardkv::state::ShardState;
+use flotilla_shardkv_testkit::cluster::{append, atomic, get, invariants, put};
 use flotilla_types::cluster_version::{SECOND, THIRD};
+use flotilla_types::{ShardId, Wire};
 
 use crate::archive::{Backup, start};
 use crate::clock_reset::Shard;
@@ -103,6 +105,25 @@ fn user_at_its_share_loses_only_its_own_replies() {
     assert_eq!(large_write(&mut shard, 0).code(), Code::ReplyDiscarded);
     shard.cluster.account = 1;
     assert_eq!(large_write(&mut shard, 0).code(), Code::Ok);
+}
+
+#[test]
+fn shard_forgets_an_account_with_its_last_record() {
+    let accounts = |shard: &mut Shard| -> Vec<u64> {
+        let rows = invariants::rows(&shard.serving().leader, &RowKey::SHARDS, &RowKey::PENDING_SOURCE_GCS);
+        let state = ShardState::decode_from(rows[0].1.clone()).expect("a state row");
+        state.large_replies.into_keys().collect()
+    };
+    let mut shard = new_shard(THIRD);
+    for account in [0, 1] {
+        shard.cluster.account = account;
+        assert_eq!(write_steadily(&mut shard, 0..1), 1);
+    }
+    assert_eq!(accounts(&mut shard), [0, 1]);
+    shard.cluster.now_ms += KvLimits::default().idempotency_retention_ms;
+    shard.cluster.account = 2;
+    assert_eq!(write_steadily(&mut shard, 0..1), 1);
+    assert_eq!(accounts(&mut shard), [2]);
 }
 
 #[test]
