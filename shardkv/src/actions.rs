@@ -19,6 +19,8 @@ use crate::state_machine::ShardKv;
 /// first, and as many more for the deadlines of etcd keyspaces. The leader compares all actions whenever one
 /// changes, so there must not be thousands.
 const EXPIRING_SHARDS_MAX: usize = 64;
+/// How many pulls of one config and source [`ShardKv::first_actions`] lists before their first chunk.
+const WAITING_PULLS_MAX: usize = 64;
 
 /// Keeps the [`EXPIRING_SHARDS_MAX`] `shards` with the earliest deadlines, and returns the others.
 fn keep_earliest(shards: &mut Vec<ShardId>, deadline_ms: impl Fn(ShardId) -> u64) -> Vec<ShardId> {
@@ -28,8 +30,6 @@ fn keep_earliest(shards: &mut Vec<ShardId>, deadline_ms: impl Fn(ShardId) -> u64
     shards.select_nth_unstable_by_key(EXPIRING_SHARDS_MAX, |shard| (deadline_ms(*shard), *shard));
     shards.split_off(EXPIRING_SHARDS_MAX)
 }
-/// How many pulls of one config and source [`ShardKv::first_actions`] lists before their first chunk.
-const WAITING_PULLS_MAX: usize = 64;
 
 /// One unit of I/O that the group's leader must perform.
 #[derive(Clone, PartialEq, Debug)]

@@ -22,7 +22,6 @@ use flotilla_types::keys::{
     GENERATION_BYTES, check_keyspace_name, garbage_key, generation_of, keyspace_key, keyspace_name,
     keyspaces_prefix, pages_prefix,
 };
-use flotilla_types::limits::TXN_BYTES_MAX;
 use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{EngineError, IndexedWriteBatch, Reader, ShardId, slot_of_key};
 use prost::Message;
@@ -34,12 +33,9 @@ use crate::expiry::ExpiryBudget;
 use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace, ShardPrefix};
 use crate::state::ShardState;
 use crate::state_machine::ShardKv;
-use crate::validate::too_large;
 use crate::values::{DataRow, or_corrupt};
 use crate::write_batch::{ShardWriteBatch, read_data};
 
-/// The maximum size of the response to a write. A session stores it, as it does a transaction's results.
-const RESPONSE_BYTES_MAX: usize = TXN_BYTES_MAX;
 /// What a scan costs its log entry in bytes, besides its rows. Even one that finds nothing must seek.
 const SCAN_BYTES: usize = 8 * 1024;
 
@@ -168,12 +164,7 @@ impl<'t> ShardWriteBatch<'_, 't> {
         let context =
             Context { time_ms: rows.time_ms, unix_time_ms: self.state.unix_time_ms(), first_revision };
         let (response, changes) = flotilla_keyspace::write(&rows, &op.key, &request, context)?;
-        Ok(match response.encoded_len() {
-            bytes if bytes > RESPONSE_BYTES_MAX => {
-                (too_large("the response to a write", bytes, RESPONSE_BYTES_MAX), None)
-            }
-            _ => (reply_with(&response), Some(changes)),
-        })
+        Ok((reply_with(&response), Some(changes)))
     }
 
     /// Stores `changes` under one new version, and records the events of the command so far.

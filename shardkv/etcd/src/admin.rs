@@ -1,6 +1,7 @@
 //! Creating and deleting a keyspace.
 
 use bytes::Bytes;
+use flotilla_etcd_messages::DEFAULT_QUOTA_BYTES;
 use flotilla_etcd_messages::keyspace::failure::Reason;
 use flotilla_etcd_messages::keyspace::{CreateRequest, Response};
 use flotilla_types::engine::prefix_end;
@@ -9,7 +10,7 @@ use flotilla_types::slot_of_key;
 
 use crate::failure::{Stop, invalid};
 use crate::layout::{Header, Import, Tag};
-use crate::limits::{DEFAULT_QUOTA_BYTES, REVISION_MAX};
+use crate::limits::REVISION_MAX;
 use crate::rows::{Changes, Context, Rows, Stored};
 use crate::store::Store;
 

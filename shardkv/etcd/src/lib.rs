@@ -44,8 +44,7 @@ use flotilla_types::EngineError;
 
 use crate::failure::{Stop, invalid};
 use crate::layout::{Header, Tag};
-pub use crate::limits::{DEFAULT_QUOTA_BYTES, KEY_BYTES_MAX, REQUEST_BYTES_MAX, TXN_OPS_MAX};
-pub use crate::range::{RangeReader, contains};
+pub use crate::range::RangeReader;
 pub use crate::rows::{Budget, Change, Changes, Context, Row, Rows, Scan, Stored};
 use crate::store::Store;
 pub use crate::validate::{Effect, effect, validate};

@@ -1,8 +1,6 @@
 //! The limits of a keyspace. They decide the outcome of log entries, so a change needs a new cluster version.
 //!
-//! Together they keep every response below 8 MiB.
-
-pub use flotilla_etcd_messages::DEFAULT_QUOTA_BYTES;
+//! Together they keep every response below 8 MiB, so that it fits into a session and into a message.
 
 const MIB: usize = 1024 * 1024;
 

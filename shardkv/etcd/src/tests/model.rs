@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::import::{ID, finish};
 use super::*;
-use crate::contains;
+use crate::range::contains;
 
 type Keys = BTreeMap<Bytes, KeyValue>;
 
