@@ -124,7 +124,7 @@ pub async fn run(global: &GlobalArgs, args: EtcdArgs) -> Result<()> {
         }
         EtcdCommand::Quota { name, quota } => {
             let kind = Some(request::Kind::SetQuota(SetQuotaRequest { quota_bytes: quota }));
-            report(&name, keyspaces.write(&name, Request { kind, is_copy: true }).await?, "now has")
+            report(&name, keyspaces.write(&name, Request { kind, is_copy: false }).await?, "now has")
         }
         EtcdCommand::List => list(global, &keyspaces.list().await?, &client.config()),
         EtcdCommand::Delete { name, yes } => {

@@ -24,7 +24,7 @@ use http::request::Parts;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use crate::error::{self, DETAIL_METADATA, refused};
+use crate::error::{self, refused};
 use crate::server::{EtcdServer, RAFT_TERM};
 use crate::tenant::Tenant;
 
@@ -121,11 +121,7 @@ fn invalid_token(detail: &str) -> Status {
 }
 
 fn explained(code: Code, text: &str, detail: &str) -> Status {
-    let mut status = refused(code, text);
-    if let Ok(detail) = detail.parse() {
-        status.metadata_mut().insert(DETAIL_METADATA, detail);
-    }
-    status
+    error::with_detail(refused(code, text), detail)
 }
 
 fn check_name(name: &str) -> Result<(), Status> {

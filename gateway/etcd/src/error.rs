@@ -103,7 +103,8 @@ pub(crate) fn timed_out(detail: &str) -> Status {
     with_detail(status, detail)
 }
 
-fn with_detail(mut status: Status, detail: &str) -> Status {
+/// Adds Flotilla's own message to a status that has etcd's text.
+pub(crate) fn with_detail(mut status: Status, detail: &str) -> Status {
     if let Ok(detail) = detail.parse() {
         status.metadata_mut().insert(DETAIL_METADATA, detail);
     }

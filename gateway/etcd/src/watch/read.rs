@@ -153,6 +153,8 @@ impl Reader {
             let Self { server, tenant, .. } = &*self;
             // The boxes keep the state of an idle watcher small.
             let result = match &request.kind {
+                // A new watcher creates a lost `default`, like any request. A read of events must not,
+                // because its watchers end with their keyspace.
                 Some(kind @ request::Kind::Describe(_)) => {
                     Box::pin(server.try_call(tenant, kind.clone())).await
                 }
