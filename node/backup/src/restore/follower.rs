@@ -48,14 +48,14 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The delay after any other failure.
 const LONG_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The time after which a damaged base is read again, in case it has been repaired.
-const DAMAGED_BASE_DELAY: Duration = Duration::from_secs(3600);
+/// The time after which a rejected base is read again, in case it has been repaired.
+const REJECTED_BASE_DELAY: Duration = Duration::from_secs(3600);
 /// The number of points that are read at a time, and share a round, while the restore catches up.
 const WINDOW_POINTS_MAX: u64 = 16;
 
 /// Runs until the node stops.
 pub async fn run(context: BackupContext) {
-    let damaged = Mutex::default();
+    let rejected = Mutex::default();
     loop {
         let Some((record, standby, config)) = restore_to_drive(&context) else {
             sleep_until(context.store.aligned_deadline(IDLE_INTERVAL)).await;
@@ -73,7 +73,7 @@ pub async fn run(context: BackupContext) {
         };
         let follower = Follower {
             context: &context,
-            damaged: &damaged,
+            rejected: &rejected,
             record,
             standby,
             config,
@@ -96,9 +96,11 @@ fn restore_to_drive(context: &BackupContext) -> Option<(Arc<RestoreRecord>, Stan
     Some((record, standby, machine.latest_config().clone()))
 }
 
-/// A base that an earlier attempt has read whole. Doing that at each retry would cost much traffic.
-struct DamagedBase {
+/// A base that an earlier attempt has found damaged or too new. Reading it at each retry would cost much
+/// traffic.
+struct RejectedBase {
     url: String,
+    cluster_version: u32,
     failure: JobFailure,
     found_at: Instant,
 }
@@ -106,7 +108,7 @@ struct DamagedBase {
 /// One attempt, which lasts until a failure, a new base or the end of the restore.
 struct Follower<'r> {
     context: &'r BackupContext,
-    damaged: &'r Mutex<Vec<DamagedBase>>,
+    rejected: &'r Mutex<Vec<RejectedBase>>,
     record: Arc<RestoreRecord>,
     /// The state as this attempt has left it. It is never read again: that would defeat the compare-and-set.
     standby: Standby,
@@ -345,6 +347,11 @@ impl Follower<'_> {
     }
 
     async fn reload(&self, base: &Base) -> Result<(), RestoreError> {
+        let url = base.url(&self.record.url);
+        let holds_data = self.standby.point != 0;
+        if holds_data {
+            self.check_not_rejected(&url)?;
+        }
         // The data is discarded only for a base that is intact, and that has all of it.
         let target = self.open(RequestOptions::default())?;
         let first = Box::pin(target.check_first_point(base)).await?;
@@ -352,8 +359,7 @@ impl Follower<'_> {
         let (base, cluster) =
             check_base(self.context, &self.record.url, &self.standby.credentials, base).await?;
         self.check_source(&cluster)?;
-        let url = base.url.clone();
-        if self.standby.point != 0 {
+        if holds_data {
             Box::pin(self.verify_base(&url)).await?;
         }
         self.propose(StandbyStep::Reload(base)).await?;
@@ -361,26 +367,35 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Checks that this cluster can load the base at `url`. It reads every byte, unless the base was recently
-    /// found damaged.
-    async fn verify_base(&self, url: &str) -> Result<(), RestoreError> {
-        self.damaged.lock().retain(|base| base.found_at.elapsed() < DAMAGED_BASE_DELAY);
-        if let Some(base) = self.damaged.lock().iter().find(|base| base.url == url) {
-            return Err(RestoreError::Standby(base.failure.clone()));
+    /// Repeats the failure of [`Self::verify_base`], if that was recently and at the same cluster version.
+    fn check_not_rejected(&self, url: &str) -> Result<(), RestoreError> {
+        let mut rejected = self.rejected.lock();
+        let version = self.config.cluster_version;
+        rejected.retain(|it| it.cluster_version == version && it.found_at.elapsed() < REJECTED_BASE_DELAY);
+        match rejected.iter().find(|base| base.url == url) {
+            Some(base) => Err(RestoreError::Standby(base.failure.clone())),
+            None => Ok(()),
         }
+    }
+
+    /// Checks that this cluster can load the base at `url`. It reads every byte.
+    async fn verify_base(&self, url: &str) -> Result<(), RestoreError> {
+        let cluster_version = self.config.cluster_version;
         let dump = open(self.context, url, &self.standby.credentials, RequestOptions::default())?;
-        if self.config.cluster_version < THIRD && dump.get_base_manifest(url).await?.format > FORMAT {
+        let error = if cluster_version < THIRD && dump.get_base_manifest(url).await?.format > FORMAT {
             let message =
                 "the newer base needs cluster version 3: run `flotilla ctl finalize` on this standby";
-            return Err(RestoreError::Refused(message.to_owned()));
-        }
-        let report = Box::pin(dump.verify(VerifyDepth::Deep, |_| ())).await?;
-        let Some((_, error)) = report.damaged.into_iter().next() else { return Ok(()) };
-        let error = RestoreError::from(error);
+            RestoreError::Refused(message.to_owned())
+        } else {
+            let report = Box::pin(dump.verify(VerifyDepth::Deep, |_| ())).await?;
+            let Some((_, error)) = report.damaged.into_iter().next() else { return Ok(()) };
+            RestoreError::from(error)
+        };
         if !error.is_retryable() {
-            let base =
-                DamagedBase { url: url.to_owned(), failure: error.to_failure(), found_at: Instant::now() };
-            self.damaged.lock().push(base);
+            let url = url.to_owned();
+            let failure = error.to_failure();
+            let base = RejectedBase { url, cluster_version, failure, found_at: Instant::now() };
+            self.rejected.lock().push(base);
         }
         Err(error)
     }
