@@ -10,7 +10,7 @@
 use hex::FromHex;
 
 /// The byte order mark of UTF-8. `import` drops it from the start of a line, unless it is escaped.
-pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// An invalid escape sequence.
 #[derive(thiserror::Error, Clone, Copy, PartialEq, Eq, Debug)]

@@ -78,7 +78,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// Returns [`NodeError::DiskRejected`] if the data directory belongs to a removed or replaced node, or is
-    /// a copy of a running node's.
+    /// a copy of a running node's. Returns [`NodeError::PeerTooOld`] if a rolling upgrade skips a release.
     pub fn check_data_directory(&self, peer_addr: SocketAddr) -> BoxFuture<'static, Result<(), NodeError>> {
         let checks = SelfChecks { context: self.context.clone() };
         Box::pin(async move { checks.before_opening(peer_addr).await })

@@ -14,10 +14,8 @@
 //!
 //! * For a continuous backup, it is the `follower` on the controller's leader. The request only waits.
 //! * For a single dump, it is the node that has received the `request`. If that node fails, the CLI repeats
-//!   the request on another. The leader cannot take over, because in cluster version 1 the controller's
-//!   record of such a restore has neither the credentials' name nor the migration store's id. Nor can a dump
-//!   be recorded as a continuous backup without increments: a leader of release 0.1.0 would look for its
-//!   first point, and abandon the restore.
+//!   the request on another. The leader cannot take over, because the controller's record of such a restore
+//!   has neither the credentials' name nor the migration store's id.
 //!
 //! | module | purpose |
 //! |---|---|
