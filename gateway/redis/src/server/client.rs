@@ -392,7 +392,7 @@ async fn kill(state: &mut ConnectionState, args: &[Bytes]) -> Result<Value, Outc
             _ => Value::OK,
         })
     };
-    audited(state, "CLIENT KILL", reply).await
+    audited(state, "CLIENT KILL", Box::pin(reply)).await
 }
 
 /// Returns the other connections that match all filters in `args`. Also returns 1 if this one matches, which

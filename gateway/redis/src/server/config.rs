@@ -101,7 +101,7 @@ fn set<'a>(
     args: &'a [Bytes],
 ) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     let server = state.server().clone();
-    Box::pin(audited(state, "CONFIG SET", async move { Ok(answer(set_all(&server, &args[2..]))) }))
+    audited(state, "CONFIG SET", Box::pin(async move { Ok(answer(set_all(&server, &args[2..]))) }))
 }
 
 /// Sets all of the parameters in `pairs`, or none.

@@ -134,8 +134,13 @@ impl RedisServer {
     ///
     /// # Errors
     /// Fails if the key is invalid, if the caller may not read it, or if its shard is unavailable.
-    pub async fn preview(&self, call: &Call, database: u8, key: &Bytes) -> Result<Option<Preview>, Error> {
-        Box::pin(preview::read(&self.server.executor, call, database, key)).await
+    pub fn preview<'a>(
+        &'a self,
+        call: &'a Call,
+        database: u8,
+        key: &'a Bytes,
+    ) -> BoxFuture<'a, Result<Option<Preview>, Error>> {
+        Box::pin(preview::read(&self.server.executor, call, database, key))
     }
 
     pub(crate) fn subscriptions(&self) -> &Subscriptions {
@@ -144,22 +149,24 @@ impl RedisServer {
 
     /// Serves `listener`. Once `stop` is cancelled, each connection answers the commands that it has started
     /// and closes, and then the future ends.
-    pub async fn serve(
+    pub fn serve(
         self,
         listener: RedisListener,
         tls: Option<Tls>,
         quota: Arc<NodeQuota>,
         stop: CancellationToken,
-    ) {
-        // Polling a token takes its lock, so each connection gets its own child of this one.
-        let connections = Mutex::new(stop.child_token());
-        let serve = |socket| self.clone().serve_accepted(socket, connections.lock().child_token());
-        let close = || std::mem::replace(&mut *connections.lock(), stop.child_token()).cancel();
-        let local = listener.address().to_string();
-        tokio::select! {
-            () = listener.serve(tls, quota, &stop, serve) => {}
-            () = Box::pin(sentinel::monitor(&self.server, &local, close)) => {}
-        }
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            // Polling a token takes its lock, so each connection gets its own child of this one.
+            let connections = Mutex::new(stop.child_token());
+            let serve = |socket| self.clone().serve_accepted(socket, connections.lock().child_token());
+            let close = || std::mem::replace(&mut *connections.lock(), stop.child_token()).cancel();
+            let local = listener.address().to_string();
+            tokio::select! {
+                () = listener.serve(tls, quota, &stop, serve) => {}
+                () = Box::pin(sentinel::monitor(&self.server, &local, close)) => {}
+            }
+        })
     }
 
     /// Serves one connection that has no address and no certificate, such as one of the simulator.
@@ -185,7 +192,7 @@ impl RedisServer {
     /// Serves one connection, which has `stop` to itself.
     async fn serve_connection(
         &self,
-        socket: &mut impl Socket,
+        socket: &mut dyn Socket,
         mut state: ConnectionState,
         stop: CancellationToken,
     ) {

@@ -237,12 +237,12 @@ impl FoundKeys {
             .keys
             .iter()
             .filter(|(_, at_ms)| at_ms.is_some_and(|at_ms| at_ms <= time_ms))
-            .cloned()
+            .map(|(key, _)| (key.clone(), ()))
             .collect();
         let mut expired = BTreeSet::new();
         let mut reads = gateway.load(reader.call(), due);
         while let Some(gets) = reads.next().await {
-            for ((key, _), reply) in gets? {
+            for ((key, ()), reply) in gets? {
                 if reply.code() == Code::NoKey {
                     expired.insert(key);
                 } else {
@@ -366,7 +366,7 @@ fn flush<'a>(
             Err(failure) => error::outcome(failure),
         }
     };
-    Box::pin(audited(state, &super::quote(&args[0]).to_ascii_uppercase(), command))
+    audited(state, &super::quote(&args[0]).to_ascii_uppercase(), Box::pin(command))
 }
 
 /// Checks that the caller may flush `database`. That takes an admin for database 0, which all APIs share.

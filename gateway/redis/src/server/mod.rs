@@ -33,6 +33,7 @@ use bytes::Bytes;
 use flotilla_gateway::Gateway;
 use flotilla_server::auth::{Access, audit};
 use flotilla_types::NodeId;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -158,15 +159,15 @@ pub(super) fn is_flush_mode(options: &[Bytes]) -> bool {
 
 /// Runs an admin's `command`, and writes it to the audit log under `name`. The line omits the text of an
 /// error, which may quote a key.
-fn audited<F: Future<Output = Result<Value, OutcomeUnknown>>>(
+fn audited<'a>(
     state: &ConnectionState,
     name: &str,
-    command: F,
-) -> impl Future<Output = Result<Value, OutcomeUnknown>> + use<F> {
+    command: BoxFuture<'a, Result<Value, OutcomeUnknown>>,
+) -> BoxFuture<'a, Result<Value, OutcomeUnknown>> {
     let describe = |result: &Result<Value, OutcomeUnknown>| match result {
         Ok(reply) if reply.is_error() => "REFUSED".to_owned(),
         Ok(_) => audit::OK.to_owned(),
         Err(_) => audit::OUTCOME_UNKNOWN.to_owned(),
     };
-    audit::record(state.caller().clone(), format!("redis {name}"), command, describe)
+    Box::pin(audit::record(state.caller().clone(), format!("redis {name}"), command, describe))
 }
