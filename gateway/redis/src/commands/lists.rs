@@ -8,8 +8,7 @@ use super::arguments::parse_timeout_seconds;
 use super::arguments::{self, index_range, is};
 use super::strings::on_key;
 use super::table::{Access, Command, Flags, Handler, Keys};
-use crate::overlay::entries::{Collection, Type};
-use crate::overlay::{Need, Overlay, Stop};
+use crate::overlay::{Collection, Need, Overlay, Stop, Type};
 use crate::resp::error;
 use crate::resp::value::Value;
 

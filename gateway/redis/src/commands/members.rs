@@ -14,10 +14,10 @@ use flotilla_types::limits::KEY_BYTES_MAX;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::arguments::{self, is};
-use crate::overlay::entries::{Collection, Entry, Type, corrupt};
+use crate::overlay::entries::{Entry, corrupt};
 use crate::overlay::glob::Glob;
 use crate::overlay::working_memory::DECODED_ELEMENT_BYTES;
-use crate::overlay::{Overlay, Stop};
+use crate::overlay::{Collection, Overlay, Stop, Type};
 use crate::resp::error;
 use crate::resp::value::Value;
 use crate::tree::{put_varint, take_varint};

@@ -7,9 +7,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::Stop;
 use super::working_memory::DECODED_ELEMENT_BYTES;
-pub(crate) use super::{Collection, Type};
+use super::{Collection, Stop};
 use crate::resp::value::Value;
 pub(crate) use crate::tree::Entry;
 

@@ -128,7 +128,7 @@ impl Parser {
     }
 
     /// Returns the name of the incomplete request's command, if that has arrived.
-    pub fn command_name(&self) -> Option<&Bytes> {
+    pub(crate) fn command_name(&self) -> Option<&Bytes> {
         self.arguments.first()
     }
 
@@ -255,7 +255,7 @@ pub fn request_bytes(request: &[Bytes]) -> usize {
 }
 
 /// Parses an integer as strictly as Redis does: without spaces, a plus sign, leading zeros or `-0`.
-pub fn parse_integer(text: &[u8]) -> Option<i64> {
+pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
     match text {
         [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] => std::str::from_utf8(text).ok()?.parse().ok(),
         _ => None,
