@@ -46,7 +46,8 @@ pub(crate) struct AtomicBatch {
     pub watches: Vec<Compare>,
     /// Whether the store has found one of them false. It then stays false.
     pub has_failed_watch: AtomicBool,
-    /// Set on the first batch of a window once its client has closed the connection.
+    /// Set on the first batch of a window once the connection has read the end of its client's input. It
+    /// does not read beyond commands that it cannot admit yet.
     pub has_client_left: AtomicBool,
     /// The database that is selected at its start.
     pub database: u8,
