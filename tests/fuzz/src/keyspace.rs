@@ -79,11 +79,12 @@ impl Shard {
     }
 }
 
-/// Runs one input: a sequence of length-prefixed requests.
+/// Runs one input: a sequence of length-prefixed requests. The input is also decoded as a header row.
 pub fn run(data: &[u8]) {
     if data.len() > BYTES_MAX {
         return;
     }
+    let _ = flotilla_keyspace::describe(data);
     let key = keyspace_key(b"fuzz");
     let mut shard = Shard::default();
     for (frame, seconds) in Choices::split_frames(data).take(REQUESTS_MAX).zip(1..) {

@@ -8,7 +8,8 @@
 //!
 //! | target | input |
 //! |---|---|
-//! | [`wire`] | every RPC request and response, and the chunk of a shard move |
+//! | [`wire`] | every request and response of Flotilla's own RPCs, and the messages inside them |
+//! | [`grpc`] | a request's framing, compression and headers; a stream of etcd requests in gRPC or JSON |
 //! | [`rows`] | the keys and values that a shard group stores |
 //! | [`cursor`] | the cursor of a scan or of a watch |
 //! | [`settings`] | the node settings file |
@@ -18,10 +19,14 @@
 //! | [`schedule`] | writes, retries and moves across three groups, compared with a reference map |
 //! | [`ctrler`] | commands for the controller, whose invariants are checked after each |
 //! | [`dump`] | a dump's files, manifest and plan |
+//! | [`objstore`] | an object store's error response; a scheduled backup's claim, point or base |
+//! | [`credentials`] | a credentials file, a certificate or a private key |
 //! | [`topology`] | the file in which a node caches the topology |
-//! | [`import`] | an input file of `flotilla import` |
+//! | [`import`] | an input file of `flotilla import`: an export, TSV or CSV |
 //! | [`redis`] | the bytes that a Redis client sends |
-//! | [`keyspace`] | requests to an etcd keyspace, whose invariants are checked after each |
+//! | [`redis_reply`] | the replies to forwarded Redis commands, and those of the source of an import |
+//! | [`cjson`] | JSON in a Redis script, compared with `serde_json` |
+//! | [`keyspace`] | requests to an etcd keyspace, whose invariants are checked after each; its header row |
 //! | [`etcd_json`] | the JSON body of an etcd request |
 //!
 //! Targets for private decoders live in the crates that own them: `flotilla_raft_store::fuzzing` for Raft
@@ -31,15 +36,20 @@
 //! same value. Otherwise a value could change between two nodes, and replicas would diverge.
 
 mod choices;
+pub mod cjson;
+pub mod credentials;
 pub mod ctrler;
 pub mod cursor;
 pub mod dump;
 pub mod etcd_json;
+pub mod grpc;
 pub mod history;
 pub mod import;
 pub mod keyspace;
 pub mod kv;
+pub mod objstore;
 pub mod redis;
+pub mod redis_reply;
 pub mod rows;
 pub mod schedule;
 pub mod settings;

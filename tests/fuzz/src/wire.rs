@@ -2,6 +2,7 @@
 //! entries, so decoding must never panic and must survive a round trip.
 
 use bytes::Bytes;
+use flotilla_etcd_messages::keyspace;
 use flotilla_proto::{
     bootstrap_v1, ctrl_v1, export_v1, freeze_v1, kv_v1, migration_v1, monitor_v1, raft_v1, recovery_v1,
     redis_v1, restore_v1, v1,
@@ -217,6 +218,9 @@ pub const MESSAGES: &[MessageKind] = &[
     message_kind::<export_v1::StepResponse>(),
     message_kind::<monitor_v1::GetKeyspacesRequest>(),
     message_kind::<monitor_v1::GetKeyspacesResponse>(),
+    message_kind::<redis_v1::ReceiptValue>(),
+    message_kind::<keyspace::Request>(),
+    message_kind::<keyspace::Response>(),
 ];
 
 const fn message_kind<T: Wire + PartialEq + std::fmt::Debug>() -> MessageKind {

@@ -169,6 +169,31 @@ fn import_corpus_replays() {
 }
 
 #[test]
+fn cjson_corpus_replays() {
+    replay("cjson", fuzz::cjson::run, 100);
+}
+
+#[test]
+fn credentials_corpus_replays() {
+    replay("credentials", fuzz::credentials::run, 100);
+}
+
+#[test]
+fn grpc_corpus_replays() {
+    replay("grpc", fuzz::grpc::run, 100);
+}
+
+#[test]
+fn objstore_corpus_replays() {
+    replay("objstore", fuzz::objstore::run, 100);
+}
+
+#[test]
+fn redis_reply_corpus_replays() {
+    replay("redis-reply", fuzz::redis_reply::run, 100);
+}
+
+#[test]
 #[should_panic(expected = "wire failed on an input derived from")]
 fn failing_target_is_reported_with_its_input() {
     replay("wire", |_| panic!("an injected failure"), 0);
