@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_client::{Client, ClientError, ClientOptions, ScanRange, Watch, WatchItem, WatchOptions};
 use flotilla_env::Credentials;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -21,7 +21,7 @@ const WATCHERS_PER_CONNECTION: usize = 100;
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What [`Watchers`] have measured.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize)]
 pub struct WatchReport {
     /// The number of events that the watchers of the workload's keys received.
     pub events: u64,
