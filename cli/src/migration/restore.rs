@@ -115,23 +115,11 @@ pub async fn run(global: &GlobalArgs, client: &MigrationClient, args: RestoreArg
     client.endpoints().await?;
     let progress = run_with_failover(client, &global.endpoints.0, &request, &bar).await?;
     drop(bar);
-    report_result(global, &request, &progress)?;
+    report_result(global, &request, &progress).await?;
     if !request.follow && !request.abandon {
-        report_keyspaces(global).await;
         super::first_backup::warn_if_unscheduled(client).await;
     }
     Ok(())
-}
-
-/// Reports the restored etcd keyspaces, which the count of keys omits. The restore has succeeded, so errors
-/// are ignored.
-async fn report_keyspaces(global: &GlobalArgs) {
-    let list =
-        async { Keyspaces::of(&connect::for_one_admin_operation(global).await.ok()?).list().await.ok() };
-    let listed = tokio::time::timeout(KEYSPACE_LIST_TIMEOUT, Box::pin(list)).await;
-    let Some(keyspaces) = listed.ok().flatten().filter(|all| !all.is_empty()) else { return };
-    let noun = agree(&keyspaces, "keyspace", "keyspaces");
-    output::stderr_line(format!("also restored {} etcd {noun}; see `flotilla etcd list`", keyspaces.len()));
 }
 
 /// Runs a restore on the first of `endpoints` that accepts it, and fails over to another if that node fails.
@@ -226,7 +214,7 @@ fn format_progress(progress: &RestoreProgress) -> String {
     format!("{}  {}/{} files  {bytes}/{total}", progress.phase, progress.files, progress.files_total)
 }
 
-fn report_result(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgress) -> Result<()> {
+async fn report_result(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgress) -> Result<()> {
     if !last.failure.is_empty() {
         let retry_hint = if last.retryable { "; a retry may succeed" } else { "" };
         let phase = if last.phase.is_empty() { String::new() } else { format!(", in {}", last.phase) };
@@ -234,7 +222,7 @@ fn report_result(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgre
     }
     last.notes.iter().for_each(output::stderr_line);
     if last.point_ms != 0 {
-        return report_point(global, request, last);
+        return report_point(global, request, last).await;
     }
     if global.json {
         return output::json(&json!({
@@ -248,14 +236,31 @@ fn report_result(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgre
     if last.phase == RestorePhase::AlreadyRestored.name() {
         return output::line("this backup was already restored; the cluster is serving requests");
     }
-    output::line(format!(
-        "restored {} keys from {} files; the cluster is serving requests",
-        last.keys, last.files
-    ))
+    let contents = describe_contents(last.keys, describe_keyspaces(global).await);
+    output::line(format!("restored {contents} from {} files; the cluster is serving requests", last.files))
+}
+
+/// Names what a backup held. The number of `keys` omits those of the etcd `keyspaces`.
+fn describe_contents(keys: u64, keyspaces: Option<String>) -> String {
+    match keyspaces {
+        None => format!("{keys} keys"),
+        Some(keyspaces) if keys == 0 => keyspaces,
+        Some(keyspaces) => format!("{keys} keys and {keyspaces}"),
+    }
+}
+
+/// Counts the cluster's etcd keyspaces, as in `2 etcd keyspaces`, if it has any. The restore has succeeded,
+/// so errors are ignored.
+async fn describe_keyspaces(global: &GlobalArgs) -> Option<String> {
+    let list =
+        async { Keyspaces::of(&connect::for_one_admin_operation(global).await.ok()?).list().await.ok() };
+    let listed = tokio::time::timeout(KEYSPACE_LIST_TIMEOUT, Box::pin(list)).await;
+    let keyspaces = listed.ok().flatten().filter(|all| !all.is_empty())?;
+    Some(format!("{} etcd {}", keyspaces.len(), agree(&keyspaces, "keyspace", "keyspaces")))
 }
 
 /// Reports the point of a continuous backup that the cluster holds.
-fn report_point(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgress) -> Result<()> {
+async fn report_point(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgress) -> Result<()> {
     if global.json {
         return output::json(
             &json!({ "done": true, "phase": last.phase, "point_at": last.point_ms, "notes": last.notes }),
@@ -270,5 +275,19 @@ fn report_point(global: &GlobalArgs, request: &RunRequest, last: &RestoreProgres
     if let Some(earlier_ms) = request.at_ms.checked_sub(last.point_ms) {
         point += &format!(", {} before the requested time", flotilla_proto::format::millis(earlier_ms));
     }
+    point.extend(describe_keyspaces(global).await.map(|keyspaces| format!(", including {keyspaces}")));
     output::line(format!("restored the state of {point}; the cluster is serving requests"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_of_only_keyspaces_is_not_reported_as_empty() {
+        let keyspaces = || Some("2 etcd keyspaces".to_owned());
+        assert_eq!(describe_contents(0, keyspaces()), "2 etcd keyspaces");
+        assert_eq!(describe_contents(5, keyspaces()), "5 keys and 2 etcd keyspaces");
+        assert_eq!(describe_contents(0, None), "0 keys");
+    }
 }
