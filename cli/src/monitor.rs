@@ -9,7 +9,6 @@ use flotilla_env::Environment;
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::rpc::Unary;
 use flotilla_types::ClusterId;
-use tonic::Code;
 
 use crate::{GlobalArgs, duration};
 
@@ -30,9 +29,6 @@ pub async fn call<M: Unary>(
     let client = client.map_err(|status| FailedCall::unreachable(status.message()))?;
     match tokio::time::timeout(global.timeout, client.call(request)).await {
         Ok(Ok(response)) => Ok(response),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            Err(FailedCall::new(&status, "it runs an older version of Flotilla; upgrade it"))
-        }
         Ok(Err(status)) => {
             let root_cause = std::iter::successors(status.source(), |&cause| cause.source()).last();
             let message = root_cause.map_or_else(|| status.message().to_owned(), ToString::to_string);
