@@ -3,9 +3,9 @@
 //! `ca.crt` is a bundle. The *current* CA is the one in it that the CA key belongs to; the others are still
 //! trusted but sign nothing more.
 
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use time::OffsetDateTime;
 use x509_parser::parse_x509_certificate;
 
 use super::ca_key::CaKey;
+use crate::cluster_dir::create_private_dir;
 use crate::exit;
 use crate::output::{self, Existing};
 
@@ -72,8 +73,7 @@ impl CertsDir {
     pub fn create_ca(&self, lifetime: Duration) -> Result<Vec<PathBuf>> {
         let files = vec![self.ca_cert(), self.ca_key.clone()];
         ensure_absent(&files, "use another --certs-dir, or replace the CA with `flotilla cert rotate-ca`")?;
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
-        created.with_context(|| format!("cannot create {}", self.dir.display()))?;
+        create_private_dir(&self.dir)?;
         let (cert, key) = new_ca(lifetime)?;
         write(&self.ca_key, &key, KEY_MODE, Existing::Keep)?;
         write(&self.ca_cert(), &cert, CERT_MODE, Existing::Keep)?;

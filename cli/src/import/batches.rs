@@ -15,9 +15,10 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use flotilla_client::{Client, ClientError, Code, ErrorKind, Op, Ops};
+use flotilla_env::{Clock, SystemClock};
 use flotilla_proto::kv_v1::Put;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
@@ -186,8 +187,7 @@ impl ShardTask {
         abandoned.into_iter().for_each(|line| self.report(line, Outcome::Abandoned));
         let started = Instant::now();
         let result = loop {
-            let now_ms =
-                u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
+            let now_ms = SystemClock.now_ms();
             let expired =
                 batch.extract_if(.., |line| line.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms));
             expired.for_each(|line| self.report(line, Outcome::Expired));
