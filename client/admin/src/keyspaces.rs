@@ -44,7 +44,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_
 pub struct Keyspaces {
     env: Environment,
     addresses: Arc<[String]>,
-    cluster: Option<ClusterId>,
+    cluster: ClusterId,
     timeout: Duration,
     /// The index in `addresses` of the node that answered last.
     preferred: Arc<AtomicUsize>,
@@ -59,22 +59,16 @@ enum Effect {
 }
 
 impl Keyspaces {
-    /// Returns a client that tries the nodes at `addresses` in turn, for up to `timeout` in each call. The
-    /// nodes refuse its requests if they are not in `cluster`.
-    pub fn new(
-        env: Environment,
-        addresses: Vec<String>,
-        cluster: Option<ClusterId>,
-        timeout: Duration,
-    ) -> Self {
-        Self { env, addresses: addresses.into(), cluster, timeout, preferred: Arc::default() }
-    }
-
     /// Returns a client with the environment and the timeout of `client`. It tries that client's endpoints,
     /// and then the other nodes of its registry.
     pub fn of(client: &Client) -> Self {
-        let env = client.admin().environment().clone();
-        Self::new(env, client.endpoints(), Some(client.cluster()), client.timeout())
+        Self {
+            env: client.admin().environment().clone(),
+            addresses: client.endpoints().into(),
+            cluster: client.cluster(),
+            timeout: client.timeout(),
+            preferred: Arc::default(),
+        }
     }
 
     /// Returns this client with another timeout for each call.
@@ -244,7 +238,7 @@ impl Keyspaces {
             let service = service.map_err(|error| Status::from_error(error.into()))?;
             let mut client = Grpc::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
             client.ready().await.map_err(|error| Status::from_error(error.into()))?;
-            let mut request = with_identity(request, self.cluster);
+            let mut request = with_identity(request, Some(self.cluster));
             // The node's own reply says more than a timeout here, so it must come first.
             request.set_timeout(timeout * 9 / 10);
             let response = client.unary(request, PathAndQuery::from_static(path), ProstCodec::default());
@@ -333,9 +327,13 @@ mod tests {
     #[tokio::test]
     async fn write_that_could_undo_a_later_one_reaches_only_one_node() {
         let nodes = Nodes::default();
-        let env = Environment { network: Arc::new(nodes.clone()), ..Environment::real() };
-        let addresses = ["a", "b", "c"].map(String::from).into();
-        let keyspaces = Keyspaces::new(env, addresses, None, Duration::from_secs(120));
+        let keyspaces = Keyspaces {
+            env: Environment { network: Arc::new(nodes.clone()), ..Environment::real() },
+            addresses: ["a", "b", "c"].map(String::from).into(),
+            cluster: ClusterId(1),
+            timeout: Duration::from_secs(120),
+            preferred: Arc::default(),
+        };
         let calls = || std::mem::take(&mut *nodes.calls.lock());
 
         let created = keyspaces.create("shop", CreateRequest::default()).await;

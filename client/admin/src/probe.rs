@@ -211,8 +211,8 @@ impl Prober {
         })
     }
 
-    /// Adds the status of the scheduler, the backups and the keyspaces to `view`, in one round of calls. Each
-    /// stays `None` if no node can supply it or the caller may not see it.
+    /// Adds the status of the scheduler, the backups and the keyspaces to `view`, in one round of calls. The
+    /// fields of [`ClusterView`] say when each is missing.
     pub fn add_details<'a>(&'a self, view: &'a mut ClusterView) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let calls = join3(self.scheduler(view), self.backups(view), self.keyspaces(view));

@@ -46,7 +46,8 @@ pub struct ClusterView {
     /// The state of the backups, or `None` if it was not requested, was denied, or no controller replica
     /// responded.
     pub backups: Option<GetBackupsResponse>,
-    /// The etcd keyspaces, or `None` if they were not requested. It is empty unless the caller may see them.
+    /// The etcd keyspaces, or `None` if they were not requested or the cluster version is below 3. It is
+    /// empty unless the caller may see them.
     pub keyspaces: Option<KeyspaceReport>,
 }
 
