@@ -8,7 +8,7 @@ const TIMEOUT_MS = 30_000;
 const RECONNECT_MS = 1000;
 
 /** A failed request. `status` is the HTTP status, or 0 if the node did not answer. `code` is the node's, if it did. */
-export class ApiError extends Error {
+class ApiError extends Error {
   constructor(status, message, code) {
     super(message);
     this.status = status;
