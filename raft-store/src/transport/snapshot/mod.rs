@@ -12,10 +12,6 @@
 //! follower continues only a stream with the same begin frame, which has a random id. Files of different
 //! checkpoints therefore never mix. If the follower has nothing, for example after a restart, the transfer
 //! fails and openraft starts another with the latest snapshot.
-//!
-//! Resuming does not wait for a cluster version, because the query is a handshake and nothing is stored
-//! across a restart. A follower of release 0.1.0 rejects the query, and is then sent every byte and no
-//! id. A leader of that release sends no id, so the follower keeps nothing for it.
 
 use std::time::Duration;
 

@@ -90,7 +90,7 @@ impl IncomingSnapshot {
                 None => break Status::aborted("the snapshot stream ended without an end frame"),
             }
         };
-        if receiver.begin.transfer_id != 0 && receiver.received_bytes > 0 {
+        if receiver.received_bytes > 0 {
             *self.partial.lock() = Some((receiver, Instant::now()));
         }
         Err(interruption)

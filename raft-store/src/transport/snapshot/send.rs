@@ -94,7 +94,7 @@ impl<'a> Transfer<'a> {
             vote: Some(convert::vote_to_pb(&vote)),
             meta: Some(convert::snapshot_meta_to_pb(&snapshot.meta)),
             files: files.collect(),
-            transfer_id: peer_client.peers.random.next_u64().max(1),
+            transfer_id: peer_client.peers.random.next_u64(),
         };
         Ok(Self { peer_client, snapshot, begin, position: None })
     }

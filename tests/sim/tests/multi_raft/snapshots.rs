@@ -130,9 +130,8 @@ async fn only_the_same_transfer_continues_a_partial_copy() {
     };
     let received =
         async |id| call(vec![Frame::Query(begin(id))]).await.expect("a reply").get_ref().received_bytes;
-    // Each step sends one byte and ends the stream. The id 0 is that of a sender that never resumes.
-    let steps =
-        [(7, 0, [1, 0]), (7, 1, [2, 0]), (7, 1, [2, 0]), (8, 2, [0, 0]), (8, 0, [0, 1]), (0, 0, [0, 0])];
+    // Each step sends one byte and ends the stream.
+    let steps = [(7, 0, [1, 0]), (7, 1, [2, 0]), (7, 1, [2, 0]), (8, 2, [0, 0]), (8, 0, [0, 1])];
     for (id, offset, expected) in steps {
         let chunk = pb::SnapshotChunk { file: 0, offset, data: "a".into(), checksum: crc32c::crc32c(b"a") };
         call(vec![Frame::Begin(begin(id)), Frame::Chunk(chunk)]).await.expect_err("no end frame");
