@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio_util::sync::CancellationToken;
 
 use super::members::{start_transfer, transfer_blocker};
 use crate::blocking::blocking;
@@ -18,16 +17,11 @@ use crate::transport::peer_client::PeerClients;
 
 /// Verifies this replica's latest snapshot whenever a follower has rejected one. Runs until the replica
 /// stops.
-pub(crate) async fn run(
-    raft: Raft,
-    replica: Arc<dyn ErasedReplica>,
-    peers: PeerClients,
-    stop: CancellationToken,
-) {
+pub(crate) async fn run(raft: Raft, replica: Arc<dyn ErasedReplica>, peers: PeerClients) {
     loop {
         peers.snapshot_progress.rejected_as_corrupt.notified().await;
         let Some(snapshot) = replica.latest_snapshot() else { continue };
-        let Err(error) = blocking(|| replica.verify_snapshot(&snapshot, &stop)) else { continue };
+        let Err(error) = blocking(|| replica.verify_snapshot(&snapshot, &peers.stop)) else { continue };
         if is_corrupt(&error) {
             let error = error_chain(&error);
             let advice = "once the group's other replicas are healthy, drain this node and wipe it";

@@ -542,7 +542,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     async fn stop_tasks(&self) {
-        self.inner.handler.stop.cancel();
+        self.inner.peers.stop.cancel();
         if let Err(error) = self.raft().shutdown().await {
             tracing::warn!(replica = %self.id(), %error, "Raft did not stop cleanly");
         }

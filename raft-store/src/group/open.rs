@@ -69,8 +69,7 @@ impl<M: StateMachine> Group<M> {
         }
         let applied_at_open = replica.view.read().applied.last;
         let spawner = env.spawner.child();
-        let stop = spawner.token().child_token();
-        let peers = new_peer_clients(id, log.clone(), store, env, &timings, stop.clone());
+        let peers = new_peer_clients(id, log.clone(), store, env, &timings, spawner.token().child_token());
         let memory = store.memory().pool(Share::Applies).clone();
         let raft =
             start_raft(config, peers.clone(), log.clone(), replica.clone(), env.random.next_u64(), memory)
@@ -110,7 +109,6 @@ impl<M: StateMachine> Group<M> {
             replica: replica.clone(),
             peers: peers.clone(),
             append_permits: Semaphore::new(PENDING_APPENDS_MAX),
-            stop,
             first_member: log.forced_recovery().first_new_member.into(),
             applied_at_open,
             stager: SideloadStager::default(),
@@ -213,12 +211,7 @@ fn spawn_peer_tasks(
 ) {
     let GroupHandler { raft, peers, .. } = &**handler;
     spawner.spawn(log_reversion::run(raft.clone(), peers.clone(), role.clone()));
-    spawner.spawn(corrupt_snapshot::run(
-        raft.clone(),
-        handler.replica.clone(),
-        peers.clone(),
-        handler.stop.clone(),
-    ));
+    spawner.spawn(corrupt_snapshot::run(raft.clone(), handler.replica.clone(), peers.clone()));
     spawner.spawn(heartbeat::run(raft.clone(), peers.clone(), role.clone()));
     spawner.spawn(super::step_down::run(raft.clone(), peers.clone()));
     spawner.spawn(election_timer::run(handler.clone(), role.clone(), env.random.clone()));

@@ -226,7 +226,7 @@ impl ProgressMonitor {
     fn running_replicas(&self) -> Vec<Arc<GroupHandler>> {
         let mut replicas = self.replicas.lock();
         let open = replicas.iter().flatten().filter_map(Weak::upgrade);
-        let running: Vec<_> = open.filter(|handler| !handler.stop.is_cancelled()).collect();
+        let running: Vec<_> = open.filter(|handler| !handler.peers.stop.is_cancelled()).collect();
         *replicas = (!running.is_empty()).then(|| running.iter().map(Arc::downgrade).collect());
         running
     }

@@ -11,7 +11,6 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use crate::blocking::blocking;
@@ -40,8 +39,6 @@ pub(crate) struct GroupHandler {
     pub peers: PeerClients,
     /// One permit for each append that may await its reply.
     pub append_permits: Semaphore,
-    /// Cancelled when the group shuts down: streams must not keep the server from stopping.
-    pub stop: CancellationToken,
     /// The lowest member id whose requests are accepted. A recovery has removed the members below it.
     pub first_member: flotilla_types::MemberId,
     /// The last applied entry when the replica was opened. The log's commit index may be behind it.
@@ -135,7 +132,7 @@ impl GroupHandler {
         // The log's copy of the commit index misses what a snapshot or a restart has applied. openraft's is
         // unknown after a restart, until a real heartbeat arrives.
         let committed = match &*self.raft.metrics().borrow_watched() {
-            metrics if metrics.running_state.is_ok() && !self.stop.is_cancelled() => {
+            metrics if metrics.running_state.is_ok() && !self.peers.stop.is_cancelled() => {
                 metrics.cluster_committed
             }
             _ => return pb::LeaderCheckResult::NoAnswer,
@@ -276,7 +273,7 @@ impl GroupHandler {
                 let has_new_leader = self.peers.log.bounds().vote.map(|vote| vote.leader_id.term) > term;
                 has_new_leader || self.space.pressure() == DiskPressure::Full
             };
-            self.incoming_snapshot.expire_partial(&self.stop, is_unwanted).await;
+            self.incoming_snapshot.expire_partial(&self.peers.stop, is_unwanted).await;
         });
         let vote = reply.await.map_err(|_| stopped_status("shut down"))??;
         Ok(pb::SnapshotReply { vote: Some(convert::vote_to_pb(&vote)), ..Default::default() })
@@ -307,20 +304,21 @@ impl GroupHandler {
         };
         let data = tokio::select! {
             biased;
-            () = self.stop.cancelled() => return Err(stopped_status("shut down")),
+            () = self.peers.stop.cancelled() => return Err(stopped_status("shut down")),
             data = self.incoming_snapshot.receive(receiver, &mut frames) => data?,
         };
-        let term_changes = blocking(|| self.replica.verify_snapshot(&data, &self.stop)).map_err(|error| {
-            if self.stop.is_cancelled() {
-                return stopped_status("shut down");
-            }
-            let error = crate::error::error_chain(&error);
-            tracing::error!(
-                replica = %self.replica.id(), %error,
-                "rejected a snapshot that failed verification"
-            );
-            Status::data_loss(format!("the snapshot failed verification: {error}"))
-        })?;
+        let term_changes =
+            blocking(|| self.replica.verify_snapshot(&data, &self.peers.stop)).map_err(|error| {
+                if self.peers.stop.is_cancelled() {
+                    return stopped_status("shut down");
+                }
+                let error = crate::error::error_chain(&error);
+                tracing::error!(
+                    replica = %self.replica.id(), %error,
+                    "rejected a snapshot that failed verification"
+                );
+                Status::data_loss(format!("the snapshot failed verification: {error}"))
+            })?;
         if let Some(conflict) = self.find_conflict(vote, data.meta.last_log_id, term_changes.into_iter()) {
             self.on_conflict(vote, conflict).await;
             return Err(Status::unavailable("the snapshot conflicts with the replica's committed log"));

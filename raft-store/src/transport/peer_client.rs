@@ -60,7 +60,7 @@ const CATCH_UP_APPENDS_MAX: usize = 12;
 pub(crate) type RaftClient = RaftServiceClient<GrpcService>;
 
 /// The latest known address of each node. It overrides the address in the Raft membership, which can be
-/// changed only with a quorum, and which openraft does not update in existing clients.
+/// changed only with a quorum.
 pub(crate) type NodeAddresses = RwLock<BTreeMap<NodeId, String>>;
 
 /// The streams that all groups of a node share.
@@ -98,7 +98,7 @@ pub(crate) struct PeerState {
     pub cluster: ClusterId,
     pub local: ReplicaId,
     pub log: Arc<ReplicaLog>,
-    /// Cancelled when the group shuts down.
+    /// Cancelled when the group shuts down, so that no stream keeps Raft or the server from stopping.
     pub stop: CancellationToken,
     /// Set once openraft has started.
     pub metrics: OnceLock<WatchReceiverOf<C, RaftMetrics<C>>>,
