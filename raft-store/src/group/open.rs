@@ -33,7 +33,7 @@ use crate::state::dir::ReplicaDir;
 use crate::state::erased::ErasedReplica;
 use crate::state::range_gc::run_range_gc;
 use crate::state::state_machine::RaftStateMachineImpl;
-use crate::state::view::{FailureKind, Replica};
+use crate::state::view::{FailureKind, Replica, StorageFailure};
 use crate::store::Store;
 use crate::transport::handler::{GroupHandler, LastContact, PENDING_APPENDS_MAX};
 use crate::transport::peer_client::{PeerClients, PeerState};
@@ -81,7 +81,8 @@ impl<M: StateMachine> Group<M> {
             _ => StoreError::Stopped { replica: id, reason: error_chain(&error) },
         })?;
         peers.metrics.get_or_init(|| raft.metrics());
-        let (raft_state, role, stop_reason) = spawn_status_tasks(env, &raft, &replica, &peers);
+        let (raft_state, role, stop_reason) =
+            spawn_status_tasks(env, &raft, replica.failure.subscribe(), &peers);
         let (proposals, proposal_task) = ProposalQueue::new(
             raft.clone(),
             raft_state.clone(),
@@ -92,8 +93,7 @@ impl<M: StateMachine> Group<M> {
         );
         spawner.spawn(proposal_task);
         let leadership = LeadershipCheck::new(raft.clone(), peers.clone(), raft_state.clone(), role.clone());
-        let (reads, read_task) = ReadQueue::new(leadership, replica.clone(), spawner.clone());
-        spawner.spawn(read_task);
+        let reads = ReadQueue::spawn(leadership, replica.applied_next.clone(), &spawner);
         spawner.spawn(run_range_gc(replica.clone(), stagger_phase(id.member), limits.staggered_gc_bytes_min));
         let compactor = LogCompactor {
             raft: raft.clone(),
@@ -229,37 +229,37 @@ type StatusWatchers =
 
 /// Spawns the tasks that publish the Raft state and the stop reason, and that stop the replica on a storage
 /// failure. They use the node's spawner, because they must outlive the group's tasks to report the stop.
-fn spawn_status_tasks<M: StateMachine>(
+fn spawn_status_tasks(
     env: &Environment,
     raft: &Raft,
-    replica: &Arc<Replica<M>>,
+    failure: watch::Receiver<Option<StorageFailure>>,
     peers: &PeerClients,
 ) -> StatusWatchers {
     let (raft_state_sender, raft_state) = watch::channel(RaftState::default());
     let (role_sender, role) = watch::channel(RaftState::default());
     let (stopped_sender, stopped) = watch::channel(None);
-    let failure = replica.failure.subscribe();
     let faults = env.failpoints.clone();
     let publish = publish_raft_state(
         raft.clone(),
         (raft_state_sender, role_sender),
         stopped_sender,
-        failure,
+        failure.clone(),
         peers.progress.deposed_in.subscribe(),
         peers.quorum.clone(),
         faults,
     );
     env.spawner.spawn(publish);
-    env.spawner.spawn(stop_on_storage_failure(raft.clone(), replica.clone()));
+    env.spawner.spawn(stop_on_storage_failure(raft.clone(), peers.local, failure));
     (raft_state, role, stopped)
 }
 
-/// Shuts Raft down when the data database fails, so that the replica neither serves nor votes.
-async fn stop_on_storage_failure<M: StateMachine>(raft: Raft, replica: Arc<Replica<M>>) {
-    let id = replica.id;
-    let mut failure = replica.failure.subscribe();
-    // Do not keep the replica alive: dropping it closes the channel and ends this task.
-    drop(replica);
+/// Shuts Raft down when the data database fails, so that the replica neither serves nor votes. Also ends
+/// when the replica is dropped, which closes the channel.
+async fn stop_on_storage_failure(
+    raft: Raft,
+    id: ReplicaId,
+    mut failure: watch::Receiver<Option<StorageFailure>>,
+) {
     if let Ok(failure) = failure.wait_for(Option::is_some).await.map(|failure| failure.clone())
         && let Some(failure) = failure
     {

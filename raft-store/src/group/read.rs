@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use flotilla_env::Spawner;
 use flotilla_types::MemberId;
-use flotilla_types::StateMachine;
 use flotilla_types::mutants::{self, Mutant};
 use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::ServerState;
@@ -29,7 +28,6 @@ use tokio::time::Instant;
 use super::status::{RaftState, Role};
 use crate::error::ReadError;
 use crate::raft_types::{Raft, Vote};
-use crate::state::view::Replica;
 use crate::transport::leader_check::pacer::Pacer;
 use crate::transport::leader_check::sender::Check;
 use crate::transport::peer_client::PeerClients;
@@ -62,16 +60,17 @@ pub(crate) struct ReadQueue {
 }
 
 impl ReadQueue {
-    /// Returns the queue and its read task, which the caller must spawn.
-    pub fn new<M: StateMachine>(
+    /// Spawns the read task, and returns its queue.
+    pub fn spawn(
         leadership: Arc<LeadershipCheck>,
-        replica: Arc<Replica<M>>,
-        spawner: Spawner,
-    ) -> (Self, impl Future<Output = ()> + Send + 'static) {
+        applied_next: watch::Sender<u64>,
+        spawner: &Spawner,
+    ) -> Self {
         let (queue, receiver) = mpsc::channel(QUEUED_READS_MAX);
         let executor =
-            ReadExecutor { leadership: leadership.clone(), replica, mutant_lease: Default::default() };
-        (Self { queue, leadership }, run(executor, receiver, spawner))
+            ReadExecutor { leadership: leadership.clone(), applied_next, mutant_lease: Default::default() };
+        spawner.spawn(run(executor, receiver, spawner.clone()));
+        Self { queue, leadership }
     }
 
     /// Waits until the applied state includes every write that was committed before the call.
@@ -89,11 +88,7 @@ impl ReadQueue {
 }
 
 /// Starts a ReadIndex round for the queued reads whenever the [`Pacer`] allows one.
-async fn run<M: StateMachine>(
-    executor: ReadExecutor<M>,
-    mut receiver: mpsc::Receiver<PendingRead>,
-    spawner: Spawner,
-) {
+async fn run(executor: ReadExecutor, mut receiver: mpsc::Receiver<PendingRead>, spawner: Spawner) {
     let mut pacer = Pacer::default();
     let mut rounds = FuturesUnordered::new();
     loop {
@@ -278,14 +273,15 @@ impl LeadershipCheck {
     }
 }
 
-struct ReadExecutor<M: StateMachine> {
+struct ReadExecutor {
     leadership: Arc<LeadershipCheck>,
-    replica: Arc<Replica<M>>,
+    /// The index after the replica's last applied entry.
+    applied_next: watch::Sender<u64>,
     /// For [`Mutant::LateAckConfirmsRead`] only: the term and the end of its lease.
     mutant_lease: parking_lot::Mutex<Option<(u64, Instant)>>,
 }
 
-impl<M: StateMachine> ReadExecutor<M> {
+impl ReadExecutor {
     /// Answers the reads of `batch`, and returns `started_at` if they were confirmed.
     async fn run_round(&self, batch: Vec<PendingRead>, started_at: Instant) -> Result<Instant, ReadError> {
         let confirmed = match mutants::is_injected(Mutant::LateAckConfirmsRead) {
@@ -306,7 +302,7 @@ impl<M: StateMachine> ReadExecutor<M> {
         }
         let confirmed = tokio::time::timeout(READ_TIMEOUT, async {
             let index = self.leadership.confirm().await?;
-            let mut applied = self.replica.applied_next.subscribe();
+            let mut applied = self.applied_next.subscribe();
             let reached = applied.wait_for(|next| *next > index).await;
             reached.map(drop).map_err(|_| ReadError::Stopped)
         });
