@@ -36,7 +36,7 @@ pub const GENERATION_BYTES: usize = 16;
 /// The keyspace of a caller that has been granted no other.
 pub const DEFAULT_KEYSPACE: &str = "default";
 /// The maximum length of a keyspace's name.
-pub const KEYSPACE_NAME_BYTES_MAX: usize = 64;
+const KEYSPACE_NAME_BYTES_MAX: usize = 64;
 
 const MARKER: &[u8] = &[0xff; 8];
 const DATABASE: u8 = 1;

@@ -6,7 +6,7 @@
 //!
 //! * [`ids`]: typed identifiers of nodes, groups, shards, configs and Raft members.
 //! * [`slot`]: the mapping from keys to shards.
-//! * [`keys`]: the reserved keys of Redis databases and collections.
+//! * [`keys`]: the reserved keys of Redis databases, collections and etcd keyspaces.
 //! * [`config`]: the mapping from shards to groups.
 //! * [`cluster_version`]: the number that lets two releases run together.
 //! * [`limits`]: the size limits that clients and nodes enforce.
