@@ -71,39 +71,37 @@ impl<S: GrpcServer> Service<Request<Body>> for IdentityCheck<S> {
     }
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
-        match self.check(request.headers()) {
+        match check(&self.context, self.callers, request.headers()) {
             Ok(()) => self.service.call(request),
             Err(refusal) => respond(refusal.into_http()),
         }
     }
 }
 
-impl<S> IdentityCheck<S> {
-    fn check(&self, metadata: &HeaderMap) -> Result<(), Status> {
-        if let Some(protocol) = metadata.get(PROTOCOL_METADATA) {
-            let number = protocol.to_str().ok().and_then(|text| text.parse().ok()).unwrap_or(u32::MAX);
-            check_protocol(number)?;
-        }
-        let NodeContext { identity, topology, .. } = &*self.context;
-        if let Some(requested) = metadata.get(CLUSTER_METADATA) {
-            let requested = requested.to_str().unwrap_or("(not text)");
-            let own = identity.cluster.to_string();
-            if requested != own {
-                let message =
-                    format!("wrong cluster: this node belongs to {own}, the request is for {requested}");
-                return Err(misdirected(Rejection::WrongCluster.mark(Status::failed_precondition(message))));
-            }
-        }
-        if let Some(requested) = metadata.get(BOOTSTRAP_METADATA) {
-            match (self.callers, topology.bootstrap().id()) {
-                (Callers::Any, _) | (Callers::NotForeign, 0) => {}
-                (Callers::Own, 0) => return Err(Status::unavailable("this node is not initialised yet")),
-                (_, own) if *requested == format_bootstrap_id(own) => {}
-                (_, own) => return Err(misdirected(other_bootstrap_status(own))),
-            }
-        }
-        check_recipient(metadata, identity, topology)
+fn check(context: &NodeContext, callers: Callers, metadata: &HeaderMap) -> Result<(), Status> {
+    if let Some(protocol) = metadata.get(PROTOCOL_METADATA) {
+        let number = protocol.to_str().ok().and_then(|text| text.parse().ok()).unwrap_or(u32::MAX);
+        check_protocol(number)?;
     }
+    let NodeContext { identity, topology, .. } = context;
+    if let Some(requested) = metadata.get(CLUSTER_METADATA) {
+        let requested = requested.to_str().unwrap_or("(not text)");
+        let own = identity.cluster.to_string();
+        if requested != own {
+            let message =
+                format!("wrong cluster: this node belongs to {own}, the request is for {requested}");
+            return Err(misdirected(Rejection::WrongCluster.mark(Status::failed_precondition(message))));
+        }
+    }
+    if let Some(requested) = metadata.get(BOOTSTRAP_METADATA) {
+        match (callers, topology.bootstrap().id()) {
+            (Callers::Any, _) | (Callers::NotForeign, 0) => {}
+            (Callers::Own, 0) => return Err(Status::unavailable("this node is not initialised yet")),
+            (_, own) if *requested == format_bootstrap_id(own) => {}
+            (_, own) => return Err(misdirected(other_bootstrap_status(own))),
+        }
+    }
+    check_recipient(metadata, identity, topology)
 }
 
 /// Checks that a request is for this node.
