@@ -87,7 +87,7 @@ impl CommandHandler {
 
     /// Delays a write that was refused with `KeyLocked`, and proposes it again when its keys are unlocked. It
     /// runs in a task of its own, because the caller is not polled while its client does not read.
-    pub(super) fn write_when_unlocked(&self, routed: &RoutedCommand) -> BoxFuture<'static, Reply> {
+    fn write_when_unlocked(&self, routed: &RoutedCommand) -> BoxFuture<'static, Reply> {
         let handler = self.clone();
         let gid = routed.gid();
         let mut routed = routed.clone();

@@ -19,7 +19,7 @@ use flotilla_env::progress::{self, Deadline};
 use flotilla_proto::kv_v1::txn::{AttemptId, Condition, Finish, Inquire, Prepare, Resolution};
 use flotilla_proto::kv_v1::txn_step::Kind;
 use flotilla_proto::kv_v1::{Code, Compare, FindLeader, Reply, ShardPhase, Txn, TxnStep, TxnStepResult};
-use flotilla_types::{GroupId, NodeId, ShardConfig, ShardId};
+use flotilla_types::{GroupId, NodeId, ShardId};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -193,7 +193,7 @@ impl CommandHandler {
     pub(super) fn locate(&self, shards: impl IntoIterator<Item = ShardId>) -> Groups {
         let config = self.context.topology.current().config;
         let routes = self.context.transactions.0.routes.lock();
-        group_by(shards, |shard| routes.serving.get(&shard).copied().unwrap_or_else(|| owner(&config, shard)))
+        group_by(shards, |shard| routes.serving.get(&shard).copied().unwrap_or_else(|| config.owner(shard)))
     }
 
     /// Sends a step to all of `groups` at once.
@@ -271,7 +271,7 @@ impl CommandHandler {
             Code::WrongGroup | Code::NotReady => {
                 group_by(shards, |shard| match redirects.get(&shard.get()) {
                     None if !redirects.is_empty() => gid,
-                    None | Some(0) => owner(&config, shard),
+                    None | Some(0) => config.owner(shard),
                     Some(hint) => GroupId(*hint),
                 })
             }
@@ -420,7 +420,7 @@ impl CommandHandler {
         let any_group = self.pick(&gids).unwrap_or(failed);
         let local = self.context.replicas.shard_groups().into_iter();
         let local: Vec<_> = local.map(|group| (group.id().gid, group.machine())).collect();
-        group_by(shards, |shard| match owner(&topology.config, shard) {
+        group_by(shards, |shard| match topology.config.owner(shard) {
             gid if gid != failed => gid,
             _ => {
                 let source = local.iter().find(|(_, machine)| machine.phase(shard) == ShardPhase::BePulling);
@@ -442,7 +442,7 @@ impl CommandHandler {
             if matches!(step, Step::Read(..)) {
                 routes.suspects.remove(shard);
             }
-            match gid == owner(&config, *shard) {
+            match gid == config.owner(*shard) {
                 true => routes.serving.remove(shard),
                 false => routes.serving.insert(*shard, gid),
             };
@@ -460,10 +460,6 @@ impl CommandHandler {
         }
         routes.leaders.remove(&delivery.gid);
     }
-}
-
-fn owner(config: &ShardConfig, shard: ShardId) -> GroupId {
-    GroupId(config.shards.get(shard.get() as usize).copied().unwrap_or_default())
 }
 
 fn group_by(shards: impl IntoIterator<Item = ShardId>, group_of: impl Fn(ShardId) -> GroupId) -> Groups {
