@@ -71,7 +71,7 @@ fn may_be_large<M: 'static>() -> bool {
 
 /// Runs `work` on a message of type `M` and `bytes`. A node may have only one worker thread, whose heartbeats
 /// a large transaction must not delay. This repeats `blocking_if`, because this crate may not depend on
-/// `flotilla-env`.
+/// `flotilla-resources`.
 fn leave_worker_if_large<M: 'static, T>(bytes: usize, work: impl FnOnce() -> T) -> T {
     let has_threads =
         || Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
