@@ -31,7 +31,8 @@
 //! | [`load`] | measures the load and the busiest keys of each shard, and the CPU use |
 //! | `clock` | reports clock jumps and resets the shards' time |
 //!
-//! The services and tasks of all node crates share one [`NodeContext`].
+//! The services and tasks of all node crates share one [`NodeContext`]. An `async fn` is compiled again in
+//! each crate that awaits it, so the large ones that other crates call return boxed futures.
 
 mod actions;
 mod clock;

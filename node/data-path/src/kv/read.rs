@@ -309,7 +309,7 @@ pub(super) async fn read(
         }
         let result = super::quota::read_local(handler, group, query(now_ms)).await?;
         match result {
-            QueryResult::NeedsTick(shards) => Box::pin(due.tick(group, shards, now_ms)).await?,
+            QueryResult::NeedsTick(shards) => due.tick(group, shards, now_ms).await?,
             QueryResult::Held { key, holder } => {
                 Box::pin(due.end_hold(reservations, group, contender, &key, holder)).await?;
             }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use flotilla_raft_store::{Group, LeaderInfo, MembershipError};
 use flotilla_types::{GroupId, StateMachine};
+use futures::future::BoxFuture;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -43,41 +44,49 @@ impl Replicas {
     }
 
     /// Transfers all leaderships concurrently. The node keeps serving meanwhile, and redirects its clients.
-    pub async fn transfer_leaderships(&self) {
-        let all = self.all().into_iter().map(|(replica, hosted)| async move {
-            let transferred = match &hosted {
-                HostedReplica::Controller(group) if group.is_leader() => transfer_leadership(group).await,
-                HostedReplica::Shards(group) if group.is_leader() => transfer_leadership(group).await,
-                _ => return,
-            };
-            match transferred {
-                Ok(true) => info!(%replica, "leadership transferred"),
-                Ok(false) => info!(%replica, "no other replica took over leadership; shutting down anyway"),
-                Err(error) => info!(%replica, %error, "leader transfer failed; shutting down anyway"),
-            }
-        });
-        futures::future::join_all(all).await;
+    pub fn transfer_leaderships(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let all = self.all().into_iter().map(|(replica, hosted)| async move {
+                let transferred = match &hosted {
+                    HostedReplica::Controller(group) if group.is_leader() => transfer_leadership(group).await,
+                    HostedReplica::Shards(group) if group.is_leader() => transfer_leadership(group).await,
+                    _ => return,
+                };
+                match transferred {
+                    Ok(true) => info!(%replica, "leadership transferred"),
+                    Ok(false) => {
+                        info!(%replica, "no other replica took over leadership; shutting down anyway")
+                    }
+                    Err(error) => info!(%replica, %error, "leader transfer failed; shutting down anyway"),
+                }
+            });
+            futures::future::join_all(all).await;
+        })
     }
 
     /// Waits briefly for requests in flight and closes every replica, transferring any remaining leadership.
-    pub async fn stop(&self) {
-        let leaders =
-            self.all().into_iter().filter_map(|(replica, hosted)| Some((replica.gid, hosted.leader()?)));
-        *self.leader_hints.write() = leaders.collect();
-        self.stopping.cancel();
-        // Writes that this node proposed as leader get their replies once the new leaders have committed
-        // them.
-        self.in_flight_calls.close();
-        let _ = timeout(SHUTDOWN_GRACE_PERIOD, self.in_flight_calls.wait()).await;
-        let all = std::mem::take(&mut *self.running.write());
-        futures::future::join_all(all.into_values().map(RunningReplica::stop)).await;
+    pub fn stop(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let leaders =
+                self.all().into_iter().filter_map(|(replica, hosted)| Some((replica.gid, hosted.leader()?)));
+            *self.leader_hints.write() = leaders.collect();
+            self.stopping.cancel();
+            // Writes that this node proposed as leader get their replies once the new leaders have
+            // committed them.
+            self.in_flight_calls.close();
+            let _ = timeout(SHUTDOWN_GRACE_PERIOD, self.in_flight_calls.wait()).await;
+            let all = std::mem::take(&mut *self.running.write());
+            futures::future::join_all(all.into_values().map(RunningReplica::stop)).await;
+        })
     }
 
     /// Closes every replica immediately, without leader transfers or flushes.
-    pub async fn crash(&self) {
-        self.stopping.cancel();
-        let all = std::mem::take(&mut *self.running.write());
-        futures::future::join_all(all.into_values().map(RunningReplica::crash)).await;
+    pub fn crash(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.stopping.cancel();
+            let all = std::mem::take(&mut *self.running.write());
+            futures::future::join_all(all.into_values().map(RunningReplica::crash)).await;
+        })
     }
 }
 

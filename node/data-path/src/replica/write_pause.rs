@@ -18,6 +18,7 @@ use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::export::ShardExportInfo;
 use flotilla_types::{GroupId, Wire};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -76,34 +77,36 @@ impl WritePauses {
     ///
     /// # Errors
     /// Fails if the replica does not lead, or the step is refused or does not finish within its limit.
-    pub async fn step(
-        self: &Arc<Self>,
-        group: &Group<ShardKv>,
+    pub fn step<'a>(
+        self: &'a Arc<Self>,
+        group: &'a Group<ShardKv>,
         step: Step,
-        spawner: &Spawner,
-    ) -> Result<Vec<ShardPosition>, Reply> {
-        let gid = group.id().gid;
-        if !group.is_leader() || group.leader().is_none() {
-            self.groups.lock().remove(&gid);
-            return Err(wrong_leader(gid, group.leader()));
-        }
-        match step {
-            Step::Archive(command) => archive(group, command).await?,
-            Step::DrainMs(limit_ms) => {
-                let (until, _) = self.begin(gid, limit_ms);
-                timeout_at(until, drain(group)).await.map_err(|_| pause_ended())?;
-            }
-            // Nothing would end a `Pause` that arrives after its `Confirm`.
-            Step::PauseMs(_) if !self.is_active(gid) => return Err(pause_ended()),
-            Step::PauseMs(limit_ms) => self.pause(group, limit_ms, spawner).await?,
-            Step::Confirm(_) => {
-                let confirmed = group.read_barrier().await;
-                let machine = group.machine();
+        spawner: &'a Spawner,
+    ) -> BoxFuture<'a, Result<Vec<ShardPosition>, Reply>> {
+        Box::pin(async move {
+            let gid = group.id().gid;
+            if !group.is_leader() || group.leader().is_none() {
                 self.groups.lock().remove(&gid);
-                return confirmed.map(|()| positions(&machine)).map_err(|error| read_refusal(gid, error));
+                return Err(wrong_leader(gid, group.leader()));
             }
-        }
-        Ok(positions(&group.machine()))
+            match step {
+                Step::Archive(command) => archive(group, command).await?,
+                Step::DrainMs(limit_ms) => {
+                    let (until, _) = self.begin(gid, limit_ms);
+                    timeout_at(until, drain(group)).await.map_err(|_| pause_ended())?;
+                }
+                // Nothing would end a `Pause` that arrives after its `Confirm`.
+                Step::PauseMs(_) if !self.is_active(gid) => return Err(pause_ended()),
+                Step::PauseMs(limit_ms) => self.pause(group, limit_ms, spawner).await?,
+                Step::Confirm(_) => {
+                    let confirmed = group.read_barrier().await;
+                    let machine = group.machine();
+                    self.groups.lock().remove(&gid);
+                    return confirmed.map(|()| positions(&machine)).map_err(|error| read_refusal(gid, error));
+                }
+            }
+            Ok(positions(&group.machine()))
+        })
     }
 
     // Replaces the group's write pause. Returns its deadline, and a channel that closes if it ends earlier.

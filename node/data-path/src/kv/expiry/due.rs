@@ -5,6 +5,7 @@ use flotilla_proto::kv_v1::{Code, Command, Contender, Reply, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::ShardId;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::kv::lock_queue::hide_key_locked;
@@ -23,17 +24,17 @@ impl DueKeys {
     ///
     /// # Errors
     /// Returns the refusal for the client if the group does not commit the change.
-    pub async fn tick(
-        &mut self,
-        group: &Group<ShardKv>,
+    pub fn tick<'a>(
+        &'a mut self,
+        group: &'a Group<ShardKv>,
         shards: Vec<ShardId>,
         now_ms: u64,
-    ) -> Result<(), Reply> {
+    ) -> BoxFuture<'a, Result<(), Reply>> {
         let tick = |shard: ShardId| Command {
             kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })),
         };
         let commands: Vec<Command> = shards.into_iter().map(tick).collect();
-        self.commit(group, commands).await
+        Box::pin(self.commit(group, commands))
     }
 
     /// Ends the holds of `holder`, who holds `key`. A `contender` first waits for that holder.
