@@ -15,7 +15,8 @@
 //! refused request briefly and retries it, which saves the client a backoff.
 //!
 //! `txn` coordinates the transactions that span groups or only read. `lock_queue` delays any request that
-//! meets one of their locks. `reservations` delays the writes to keys that a gateway has reserved.
+//! meets one of their locks. `reservations` delays the writes to keys that a gateway or a coordinator has
+//! reserved.
 //!
 //! `watch` serves the long polls of watchers, and `lock_waiters` those of clients that wait for a lock.
 //!

@@ -10,7 +10,7 @@
 //! * `shutdown` transfers leaderships and closes the replicas gracefully.
 //! * `watcher` logs changes of leaders, quorums and reachability, and `quorum` explains a missing quorum.
 //! * `comparison` compares the digests of each replica with another member's, in the background.
-//! * `write_pause` pauses a group's writes for a cut of a continuous backup.
+//! * `write_pause` pauses a group's writes for the cut of a continuous backup or an export.
 //! * `group_client` is the client by which one group calls another.
 //!
 //! A replica is identified by its gid, the group's incarnation and its member id, and is bound to one disk
