@@ -44,7 +44,7 @@ use flotilla_types::EngineError;
 
 use crate::failure::{Stop, invalid};
 use crate::layout::{Header, Tag};
-pub use crate::range::RangeReader;
+pub use crate::range::{RangeReader, contains};
 pub use crate::rows::{Budget, Change, Changes, Context, Row, Rows, Scan, Stored};
 use crate::store::Store;
 pub use crate::validate::{Effect, effect, validate};

@@ -22,7 +22,7 @@ const KV_OVERHEAD_BYTES: usize = 128;
 
 /// Returns whether `candidate` is in etcd's range `key`, `range_end`. An empty end means `key` alone, and
 /// one zero byte means all keys from `key` on.
-pub(crate) fn contains(key: &[u8], range_end: &[u8], candidate: &[u8]) -> bool {
+pub fn contains(key: &[u8], range_end: &[u8], candidate: &[u8]) -> bool {
     match range_end {
         [] => candidate == key,
         UNBOUNDED => candidate >= key,

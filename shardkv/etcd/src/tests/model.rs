@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::import::{ID, finish};
 use super::*;
-use crate::range::contains;
+use crate::contains;
 
 type Keys = BTreeMap<Bytes, KeyValue>;
 
