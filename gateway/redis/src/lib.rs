@@ -31,7 +31,7 @@ pub use commands::script::run_script;
 pub use execution::forwarding::reencode_outcome;
 pub use execution::local_replicas::{LocalRead, LocalReplicas};
 pub use resp::parser;
-pub use resp::value::{Protocol, Value};
+pub use resp::value::Value;
 pub use server::NodeInfo;
 pub use server::connection::RedisServer;
 pub use server::metrics::RedisMetrics;
