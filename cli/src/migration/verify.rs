@@ -127,8 +127,12 @@ fn as_text(verified: &VerifyReport) -> String {
         "backup of cluster {}, migration {} (attempt {}), config {}, {} shards\n",
         manifest.cluster, manifest.migration, manifest.attempt, manifest.config, manifest.shards
     );
+    let other_rows = match manifest.sums.pages {
+        0 => String::new(),
+        rows => format!(", {rows} rows of Redis collections and etcd keyspaces"),
+    };
     text += &format!(
-        "  {} files, {} ({} uncompressed): {} keys, {} sessions, checksum {}\n",
+        "  {} files, {} ({} uncompressed): {} keys{other_rows}, {} sessions, checksum {}\n",
         manifest.files.len(),
         table::format_bytes(manifest.bytes),
         table::format_bytes(manifest.raw_bytes),
