@@ -8,7 +8,7 @@ use flotilla_cloud_migration::restore::{Promotion, StagedPoint, StandbyAction};
 use flotilla_cloud_migration::{JobFailure, Standby, StandbyBase};
 use flotilla_shardctrler::Code;
 use flotilla_shardctrler::api::AccessRules;
-use flotilla_shardctrler::api::access::UserState;
+use flotilla_shardctrler::api::access::{Origin, UserState};
 use flotilla_shardctrler_testkit::{TestCtrler, migration};
 use flotilla_types::cluster_version::{FIRST, SECOND, THIRD};
 
@@ -127,5 +127,16 @@ fn standby_refuses_the_certificates_that_its_source_has_revoked_before_it_opens(
         let cluster =
             run_at(version, [(0, Begin(()), Code::Ok), (1, commit(5, Some(rules.clone())), Code::Ok)]);
         assert_eq!((cluster.rules().is_revoked("bad"), cluster.rules().users.len()), (version == THIRD, 0));
+    }
+}
+
+#[test]
+fn standby_records_the_security_of_a_point_only_if_its_rules_have_an_origin() {
+    let cases = [(Origin::Unspecified, None), (Origin::Open, Some(false)), (Origin::Secure, Some(true))];
+    for (origin, expected) in cases {
+        let rules = AccessRules { origin: origin.into(), ..Cluster::with_alice().rules() };
+        let cluster = run_at(THIRD, [(0, Begin(()), Code::Ok), (1, commit(5, Some(rules)), Code::Ok)]);
+        let record = cluster.0.state_machine.latest_restore().expect("a restore");
+        assert_eq!(record.standby.as_ref().expect("a standby").secured, expected);
     }
 }

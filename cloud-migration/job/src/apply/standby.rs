@@ -10,6 +10,8 @@
 //! Each step of the controller's leader is a compare-and-set on the revision. A round thus has one sender,
 //! and no round begins, nor is the restore published, on the word of a sender that has missed a commit.
 
+use flotilla_messages::ctrl::access::Origin;
+
 use crate::apply::{ApplyResult, restore, truncate_utf8};
 use crate::refusal::{CommandError, Refusal, RefusalKind, ensure};
 use crate::restore::{Promotion, RestoreOutcome, StagedPoint, StandbyAction, StandbyStep};
@@ -107,7 +109,7 @@ fn commit(standby: &mut Standby, staged: &StagedPoint) -> Result<(), Refusal> {
     standby.point_ms = staged.time_ms;
     if let Some(rules) = &staged.access {
         standby.access_digest = rules.digest();
-        standby.secured = rules.was_secured();
+        standby.secured = (rules.origin() != Origin::Unspecified).then(|| rules.was_secured());
     }
     standby.committed_round = standby.revision;
     standby.revision += 1;

@@ -104,10 +104,14 @@ pub fn check_promotion(
     request: &RunRequest,
     standby: &Standby,
 ) -> Result<(), RestoreError> {
-    if standby.secured || (has_rules(standby) && cluster_version(context) < THIRD) {
-        check_enforced(context, request, standby.secured)?;
+    if counts_as_secured(standby) {
+        check_enforced(context, request, standby.secured.is_some())?;
     }
     Ok(())
+}
+
+fn counts_as_secured(standby: &Standby) -> bool {
+    standby.secured.unwrap_or_else(|| has_rules(standby))
 }
 
 /// Returns whether [`check_names`] could refuse the rules of the point that `standby` holds.
@@ -251,6 +255,17 @@ mod tests {
     use flotilla_types::cluster_version::SECOND;
 
     use super::*;
+
+    #[test]
+    fn point_with_rules_counts_as_secured_unless_it_records_an_open_source() {
+        let roles = vec![Role { name: "reader".to_owned(), grants: Vec::new() }];
+        let access_digest = AccessRules { roles, ..AccessRules::default() }.digest();
+        let unrecorded = Standby { access_digest, ..Standby::default() };
+        assert!(counts_as_secured(&unrecorded));
+        assert!(!counts_as_secured(&Standby { secured: Some(false), ..unrecorded }));
+        assert!(!counts_as_secured(&Standby::default()));
+        assert!(counts_as_secured(&Standby { secured: Some(true), ..Standby::default() }));
+    }
 
     #[test]
     fn unread_rules_may_collide_only_with_other_own_names_before_version_3() {
