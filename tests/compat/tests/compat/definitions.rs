@@ -81,7 +81,21 @@ fn no_limit_of_a_state_machine_has_changed() {
          txn_ops_max: {TXN_OPS_MAX}, txn_bytes_max: {TXN_BYTES_MAX}"
     );
     let limits = crate::replay::numbers(&text).into_iter().map(|(name, value)| format!("{name} = {value}"));
-    assert_lines_are_kept("limits.txt", &limits.collect());
+    assert_lines_are_kept("limits.txt", &limits.chain(keyspace_limits()).collect());
+}
+
+fn keyspace_limits() -> Vec<String> {
+    use flotilla_etcd_messages::DEFAULT_QUOTA_BYTES;
+    use flotilla_keyspace::limits::*;
+    macro_rules! lines {
+        ($($name:ident)*) => { vec![$(format!("keyspace {} = {}", stringify!($name), $name)),*] };
+    }
+    lines!(
+        DEFAULT_QUOTA_BYTES REQUEST_BYTES_MAX KEY_BYTES_MAX LEASE_SECONDS_MIN LEASE_SECONDS_MAX
+        TXN_OPS_MAX TXN_DEPTH_MAX TXN_TOTAL_OPS_MAX TXN_READ_ROWS_MAX TXN_SCANS_MAX TXN_READ_BYTES_MAX
+        TXN_RESPONSE_BYTES_MAX DELETED_KEYS_MAX DELETED_KEY_BYTES_MAX
+        IMPORT_BYTES_MAX IMPORT_VALUE_BYTES_MAX IMPORT_ITEMS_MAX
+    )
 }
 
 #[tokio::test]

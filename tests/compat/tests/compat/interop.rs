@@ -1,7 +1,8 @@
 //! Starts this build on the data directories of a release, and restores that release's backup.
 //!
 //! The nodes were killed during a shard move, with a prepared transaction and a change feed. The backup is a
-//! dump with increments. Each archive also holds Redis commands that read all data, and their replies.
+//! dump with increments. Each archive also holds Redis commands that read all data, and their replies. From
+//! release 0.3.0 on, it has an etcd keyspace too, and its keys.
 //! Change feeds expire, so datefudge sets the nodes' clocks back to the time of the recording.
 
 use std::fs;
@@ -17,6 +18,7 @@ use flotilla_proto::kv_v1::txn_service_client::TxnServiceClient;
 use flotilla_proto::kv_v1::{self as kv, txn_step};
 use flotilla_test_support::tools;
 use flotilla_types::cluster_version::SUPPORTED;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -24,13 +26,17 @@ use crate::{path_to_record, recorded};
 
 const DATA: &str = "data.tar.gz";
 const BACKUP: &str = "backup.tar.gz";
+/// The files with the keys of the etcd keyspace, at its last revision and at [`PAST_REVISION`].
+const ETCD_KEYS: &str = "etcd-keys";
+const PAST_ETCD_KEYS: &str = "etcd-past-keys";
+const PAST_REVISION: i64 = 3;
 const NODES: &[u64] = &[1, 2];
 const SHARDS: u32 = 3;
 /// The key that was written after the watch cursor was saved.
 const WATCHED: &str = "watched";
 
 fn builder() -> ClusterBuilder {
-    Cluster::builder().id(1).nodes(2).controllers(1).shards(SHARDS).redis()
+    Cluster::builder().id(1).nodes(2).controllers(1).shards(SHARDS).redis().etcd()
 }
 
 /// Sends Redis commands, one per line, and returns the replies. None may be an error.
@@ -42,6 +48,30 @@ async fn redis(cluster: &Cluster, commands: &str) -> String {
     timeout(WAIT_TIMEOUT, stream.read_to_string(&mut replies)).await.expect("replies").expect("text");
     assert_eq!(replies.lines().find(|line| line.starts_with('-')), None);
     replies
+}
+
+async fn etcd(cluster: &Cluster, path: &str, request: Value) -> Value {
+    let (status, response) = cluster.etcd_json(1, None, None, path, &request).await;
+    assert_eq!(status, 200, "{path}: {response}");
+    response
+}
+
+/// Returns all keys of the keyspace `default` at `revision`, or at its last one if that is 0, as JSON.
+async fn etcd_keys(cluster: &Cluster, revision: i64) -> String {
+    let all = json!({"key": "AA==", "range_end": "AA==", "revision": revision});
+    etcd(cluster, "kv/range", all).await["kvs"].as_array().map(|kvs| json!(kvs).to_string()).expect("keys")
+}
+
+/// Writes the keys `a`, `b` and `c` with a lease, an overwrite, a deletion and a compaction.
+async fn write_keyspace(cluster: &Cluster) {
+    etcd(cluster, "lease/grant", json!({"ID": 7, "TTL": 86400})).await;
+    for (key, value, lease) in
+        [("YQ==", "MQ==", 0), ("Yg==", "Mg==", 0), ("Yw==", "Mw==", 7), ("YQ==", "NA==", 0)]
+    {
+        etcd(cluster, "kv/put", json!({"key": key, "value": value, "lease": lease})).await;
+    }
+    etcd(cluster, "kv/deleterange", json!({"key": "Yg=="})).await;
+    etcd(cluster, "kv/compaction", json!({"revision": PAST_REVISION})).await;
 }
 
 fn tar(mode: &str, archive: &Path, dir: &Path, members: &[&str]) {
@@ -113,6 +143,7 @@ async fn record(data: &Path, backup: &Path) {
     let locked = key_in_shard(shards_of(&cluster.config(&client).await, 2)[0], SHARDS, 0);
 
     let mut reads = format!("GET {locked}\nDBSIZE\n") + &write_every_type(&cluster, "dump:").await;
+    write_keyspace(&cluster).await;
     let target = dir.join("backup").display().to_string();
     cluster
         .flotilla(&["backup", "schedule", &target, "--every", "1h", "--continuous=1s"])
@@ -123,15 +154,20 @@ async fn record(data: &Path, backup: &Path) {
     save("cursor", &watch.cursor().expect("a cursor").to_bytes());
     redis(&cluster, &format!("SET {WATCHED} v\nDEL dump:1\nLPOP dump:list\n")).await;
     reads += &write_every_type(&cluster, "increment:").await;
+    etcd(&cluster, "kv/put", json!({"key": "ZA==", "value": "NQ==", "lease": 7})).await;
     wait_for_point(&cluster, wait_for_point(&cluster, 0).await + 2).await;
     cluster.flotilla(&["backup", "schedule", "--remove"]).await.expect(0, &[]);
     save("reads", reads.as_bytes());
     save("replies", redis(&cluster, &reads).await.as_bytes());
+    save(ETCD_KEYS, etcd_keys(&cluster, 0).await.as_bytes());
+    save(PAST_ETCD_KEYS, etcd_keys(&cluster, PAST_REVISION).await.as_bytes());
 
     interrupt(&cluster, &client, locked).await;
     save("time", (now_ms() / 1000 + 2).to_string().as_bytes());
-    tar("-czf", data, dir, &["time", "reads", "replies", "cursor", "node-1/data", "node-2/data"]);
-    tar("-czf", backup, dir, &["time", "reads", "replies", "backup"]);
+    let expected = ["time", "reads", "replies", ETCD_KEYS];
+    tar("-czf", data, dir, &[expected, [PAST_ETCD_KEYS, "cursor", "node-1/data", "node-2/data"]].concat());
+    // A restore compacts the history of a keyspace.
+    tar("-czf", backup, dir, &[&expected[..], &["backup"]].concat());
 }
 
 fn read(cluster: &Cluster, name: &str) -> String {
@@ -155,6 +191,15 @@ async fn start_from(archive: &Path) -> Cluster {
 async fn assert_data_and_finish(cluster: Cluster) {
     assert_eq!(redis(&cluster, &read(&cluster, "reads")).await, read(&cluster, "replies"));
     redis(&cluster, "RPUSH dump:list more\nHSET dump:hash more v\nINCR dump:count\n").await;
+    for (name, revision) in [(PAST_ETCD_KEYS, PAST_REVISION), (ETCD_KEYS, 0)] {
+        if cluster.dir().join(name).exists() {
+            assert_eq!(etcd_keys(&cluster, revision).await, read(&cluster, name));
+        }
+    }
+    if cluster.dir().join(ETCD_KEYS).exists() {
+        etcd(&cluster, "lease/revoke", json!({"ID": 7})).await;
+        assert_eq!(etcd_keys(&cluster, 0).await.matches("\"key\"").count(), 1, "only `a` has no lease");
+    }
     cluster.finish().await;
 }
 
