@@ -50,33 +50,6 @@ fn with_jobs(client: Client, count: usize) -> Client {
 }
 
 #[test]
-fn script_drains_a_busy_queue_with_few_loads_and_one_commit() {
-    let client = with_jobs(client(), 20_000);
-    // Another node keeps rewriting the list while it may.
-    client.store.0.lock().after_load = Some(|store| {
-        assert!(store.reserved.len() <= 1, "the jobs need no reservation");
-        if store.reserved.is_empty() {
-            store.rows.get_mut(&b"{q}wait"[..]).expect("the list").1 += 1;
-        }
-    });
-    let drain = client.cost(|| assert_eq!(client.eval(DRAIN, &["{q}wait"]), Value::Integer(1)));
-    assert!(client.store.0.lock().rows.keys().all(|key| !key.starts_with(b"{q}")));
-    // Each read of a large request has 4096 keys.
-    assert!(drain.loads < 30 && drain.commits == 1, "{drain:?}");
-}
-
-#[test]
-fn script_that_pops_a_long_list_loads_all_of_it_in_the_end() {
-    let client = client();
-    let fill = "for i = 1, 40000 do redis.call('rpush', KEYS[1], ('x'):rep(1000)) end";
-    assert_eq!(client.eval(fill, &["l"]), Value::Null);
-    client.forget_pages();
-    let pop = "local n = 0 while redis.call('lpop', KEYS[1]) do n = n + 1 end return n";
-    let loads = client.cost(|| assert_eq!(client.eval(pop, &["l"]), Value::Integer(40_000))).loads;
-    assert!(loads < 60, "{loads} loads");
-}
-
-#[test]
 fn bulk_commands_exceed_the_ordinary_limits() {
     let client = client();
     let keys = numbered("k", 40_000);
@@ -122,32 +95,6 @@ fn large_requests_wait_for_each_other_and_others_pass_them() {
         drop(running);
         assert_eq!(large.await, vec![BatchOutcome::Done(vec![Value::Integer(0)]); 2]);
     });
-}
-
-#[test]
-fn slow_large_request_renews_its_leases_and_the_next_writer_outlasts_it() {
-    let client = with_jobs(client(), 20_000);
-    client.store.0.lock().latency = Duration::from_millis(900);
-    let store = client.store.clone();
-    let renewals = client.runtime.spawn(async move {
-        let mut renewals = 0;
-        while store.0.lock().rows.contains_key(&b"{q}wait"[..]) {
-            renewals += usize::from(store.0.lock().reserved.remove(&b"{q}wait"[..]));
-            sleep(Duration::from_millis(100)).await;
-        }
-        renewals
-    });
-    let executor = client.executor();
-    let writer = client.runtime.spawn(async move {
-        sleep(Duration::from_millis(10)).await;
-        let started = Instant::now();
-        (execute(&executor, batch(&["lpushx {q}wait 0"])).await, started.elapsed())
-    });
-    assert_eq!(client.eval(DRAIN, &["{q}wait"]), Value::Integer(1));
-    let (outcome, waited) = client.runtime.block_on(writer).expect("no panic");
-    assert_eq!(outcome, BatchOutcome::Done(vec![Value::Integer(0)]));
-    assert!(waited > TIMEOUT_DEFAULT, "{waited:?}");
-    assert!(client.runtime.block_on(renewals).expect("no panic") > 2);
 }
 
 /// Returns a client of a slow store, whose `count` keys expire evenly from 2 s to 10 minutes from now.
@@ -305,28 +252,85 @@ fn unavailable_shard_fails_in_the_usual_time_during_a_large_request() {
     });
 }
 
-#[test]
-fn script_on_other_keys_passes_a_large_request() {
-    let client = with_jobs(client(), 20_000);
-    let add = "redis.call('set', KEYS[1] .. ':job', 1) return redis.call('rpush', KEYS[1], 1)";
-    assert_eq!(client.eval(add, &["other"]), Value::Integer(1));
-    client.store.0.lock().latency = Duration::from_millis(100);
-    let executor = client.executor();
-    client.runtime.block_on(async {
-        let spawn = |script, key| {
-            let (executor, batch) = (executor.clone(), client.script_batch(script, key));
-            tokio::spawn(async move { execute(&executor, batch).await })
-        };
-        let running = executor.admit_large_request(&call()).await.expect("no other is running");
-        let drain = spawn(DRAIN, "{q}wait");
-        sleep(Duration::from_secs(5)).await;
-        let related = spawn(add, "{q}wait");
-        sleep(Duration::from_secs(1)).await;
-        let unrelated = timeout(TIMEOUT_DEFAULT, spawn(add, "other")).await.expect("it does not wait");
-        assert_eq!(unrelated.unwrap(), BatchOutcome::Done(vec![Value::Integer(2)]));
-        drop(running);
-        for task in [drain, related] {
-            assert_eq!(task.await.unwrap(), BatchOutcome::Done(vec![Value::Integer(1)]));
-        }
-    });
+mod full {
+    use super::*;
+
+    #[test]
+    fn script_drains_a_busy_queue_with_few_loads_and_one_commit() {
+        let client = with_jobs(client(), 20_000);
+        // Another node keeps rewriting the list while it may.
+        client.store.0.lock().after_load = Some(|store| {
+            assert!(store.reserved.len() <= 1, "the jobs need no reservation");
+            if store.reserved.is_empty() {
+                store.rows.get_mut(&b"{q}wait"[..]).expect("the list").1 += 1;
+            }
+        });
+        let drain = client.cost(|| assert_eq!(client.eval(DRAIN, &["{q}wait"]), Value::Integer(1)));
+        assert!(client.store.0.lock().rows.keys().all(|key| !key.starts_with(b"{q}")));
+        // Each read of a large request has 4096 keys.
+        assert!(drain.loads < 30 && drain.commits == 1, "{drain:?}");
+    }
+
+    #[test]
+    fn script_that_pops_a_long_list_loads_all_of_it_in_the_end() {
+        let client = client();
+        let fill = "for i = 1, 40000 do redis.call('rpush', KEYS[1], ('x'):rep(1000)) end";
+        assert_eq!(client.eval(fill, &["l"]), Value::Null);
+        client.forget_pages();
+        let pop = "local n = 0 while redis.call('lpop', KEYS[1]) do n = n + 1 end return n";
+        let loads = client.cost(|| assert_eq!(client.eval(pop, &["l"]), Value::Integer(40_000))).loads;
+        assert!(loads < 60, "{loads} loads");
+    }
+
+    #[test]
+    fn slow_large_request_renews_its_leases_and_the_next_writer_outlasts_it() {
+        let client = with_jobs(client(), 20_000);
+        client.store.0.lock().latency = Duration::from_millis(900);
+        let store = client.store.clone();
+        let renewals = client.runtime.spawn(async move {
+            let mut renewals = 0;
+            while store.0.lock().rows.contains_key(&b"{q}wait"[..]) {
+                renewals += usize::from(store.0.lock().reserved.remove(&b"{q}wait"[..]));
+                sleep(Duration::from_millis(100)).await;
+            }
+            renewals
+        });
+        let executor = client.executor();
+        let writer = client.runtime.spawn(async move {
+            sleep(Duration::from_millis(10)).await;
+            let started = Instant::now();
+            (execute(&executor, batch(&["lpushx {q}wait 0"])).await, started.elapsed())
+        });
+        assert_eq!(client.eval(DRAIN, &["{q}wait"]), Value::Integer(1));
+        let (outcome, waited) = client.runtime.block_on(writer).expect("no panic");
+        assert_eq!(outcome, BatchOutcome::Done(vec![Value::Integer(0)]));
+        assert!(waited > TIMEOUT_DEFAULT, "{waited:?}");
+        assert!(client.runtime.block_on(renewals).expect("no panic") > 2);
+    }
+
+    #[test]
+    fn script_on_other_keys_passes_a_large_request() {
+        let client = with_jobs(client(), 20_000);
+        let add = "redis.call('set', KEYS[1] .. ':job', 1) return redis.call('rpush', KEYS[1], 1)";
+        assert_eq!(client.eval(add, &["other"]), Value::Integer(1));
+        client.store.0.lock().latency = Duration::from_millis(100);
+        let executor = client.executor();
+        client.runtime.block_on(async {
+            let spawn = |script, key| {
+                let (executor, batch) = (executor.clone(), client.script_batch(script, key));
+                tokio::spawn(async move { execute(&executor, batch).await })
+            };
+            let running = executor.admit_large_request(&call()).await.expect("no other is running");
+            let drain = spawn(DRAIN, "{q}wait");
+            sleep(Duration::from_secs(5)).await;
+            let related = spawn(add, "{q}wait");
+            sleep(Duration::from_secs(1)).await;
+            let unrelated = timeout(TIMEOUT_DEFAULT, spawn(add, "other")).await.expect("it does not wait");
+            assert_eq!(unrelated.unwrap(), BatchOutcome::Done(vec![Value::Integer(2)]));
+            drop(running);
+            for task in [drain, related] {
+                assert_eq!(task.await.unwrap(), BatchOutcome::Done(vec![Value::Integer(1)]));
+            }
+        });
+    }
 }

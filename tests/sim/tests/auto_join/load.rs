@@ -83,24 +83,28 @@ fn busy_host_and_bursts_add_no_group() {
     });
 }
 
-#[test]
-fn leaders_that_are_short_of_cpu_spread_over_all_nodes_despite_crashes_and_then_stay() {
-    simulate(async |world, client| {
-        strain_leaders(world, 10, 20).await;
-        for gid in [0, 1] {
-            let node = scripted::leader(world, gid);
-            assert!(world.crash(node, Crash::PowerCut));
-            strain_leaders(world, 25, 20).await;
-            assert_eq!(count_groups(client).await, 1, "a node is down");
-            world.start(node);
-            strain_leaders(world, 5, 20).await;
-        }
-        strain_leaders(world, 90, 20).await;
-        assert_eq!(wait_for_groups(client, 3).await, [1, 2, 3], "one group is added at a time");
-        assert_eq!(leaders(world).len(), 3);
-        let transfers = scripted::messages(world, "TransferLocalLeader");
-        strain_leaders(world, 40, 20).await;
-        assert_eq!(scripted::messages(world, "TransferLocalLeader"), transfers);
-        assert_eq!(client.admin().query(None).await.expect("a config").latest, 3);
-    });
+mod full {
+    use super::*;
+
+    #[test]
+    fn leaders_that_are_short_of_cpu_spread_over_all_nodes_despite_crashes_and_then_stay() {
+        simulate(async |world, client| {
+            strain_leaders(world, 10, 20).await;
+            for gid in [0, 1] {
+                let node = scripted::leader(world, gid);
+                assert!(world.crash(node, Crash::PowerCut));
+                strain_leaders(world, 25, 20).await;
+                assert_eq!(count_groups(client).await, 1, "a node is down");
+                world.start(node);
+                strain_leaders(world, 5, 20).await;
+            }
+            strain_leaders(world, 90, 20).await;
+            assert_eq!(wait_for_groups(client, 3).await, [1, 2, 3], "one group is added at a time");
+            assert_eq!(leaders(world).len(), 3);
+            let transfers = scripted::messages(world, "TransferLocalLeader");
+            strain_leaders(world, 40, 20).await;
+            assert_eq!(scripted::messages(world, "TransferLocalLeader"), transfers);
+            assert_eq!(client.admin().query(None).await.expect("a config").latest, 3);
+        });
+    }
 }

@@ -108,17 +108,21 @@ fn nodes_that_arrive_together_get_their_groups_in_one_config_and_restarts_add_no
     });
 }
 
-/// The checks are in `growth.rs`.
-#[test]
-fn groups_are_created_under_faults_without_exceeding_the_target() {
-    let mut created = 0;
-    // These seeds have more shards than groups. New groups wait while a node is down, so most of those in a
-    // run with crashes are created after the faults.
-    for (seed, faults) in [(1, "network,failpoints"), (5, "network,failpoints"), (8, "crash,partition")] {
-        let flags = "--auto-join --migrates false --clients 2 --admins 0 --faults-ms 12000";
-        let options = format!("--seed {seed} --classes {faults} --with {faults} {flags}");
-        let summary = crate::assert_seed_passes(&options);
-        created += summary.count("auto_joins_under_faults");
+mod full {
+    use super::*;
+
+    /// The checks are in `growth.rs`.
+    #[test]
+    fn groups_are_created_under_faults_without_exceeding_the_target() {
+        let mut created = 0;
+        // These seeds have more shards than groups. New groups wait while a node is down, so most of those in a
+        // run with crashes are created after the faults.
+        for (seed, faults) in [(1, "network,failpoints"), (5, "network,failpoints"), (8, "crash,partition")] {
+            let flags = "--auto-join --migrates false --clients 2 --admins 0 --faults-ms 12000";
+            let options = format!("--seed {seed} --classes {faults} --with {faults} {flags}");
+            let summary = crate::assert_seed_passes(&options);
+            created += summary.count("auto_joins_under_faults");
+        }
+        assert!(created > 0, "no group was created before the faults ended");
     }
-    assert!(created > 0, "no group was created before the faults ended");
 }

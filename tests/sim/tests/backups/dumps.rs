@@ -34,32 +34,6 @@ fn freeze_expires_unless_renewed() {
 }
 
 #[test]
-fn dump_and_upload_run_at_their_rate_limits() {
-    const RATE: u64 = 10_000;
-    simulate(4, &[1, 2, 3], async |world, client| {
-        for number in 0..80 {
-            client.put(format!("key{number}"), vec![b'v'; 5000]).await.expect("a write");
-        }
-        let options = JobOptions {
-            file_bytes: 20_000,
-            dump_bytes_per_second: RATE,
-            upload_bytes_per_second: RATE,
-            uncompressed: true,
-            ..JobOptions::default()
-        };
-        let mut backups = MigrationWorkload::new(world);
-        let id = backups.start_with(options).await.expect("the backup starts");
-        wait_for_state(&backups, id, JobState::Dump).await;
-        for next in [JobState::Upload, JobState::Done] {
-            let started = Instant::now();
-            wait_for_state(&backups, id, next).await;
-            let rate = 80.0 * 5000.0 / started.elapsed().as_secs_f64();
-            assert!((0.9..1.1).contains(&(rate / RATE as f64)), "{rate} bytes per second before {next}");
-        }
-    });
-}
-
-#[test]
 fn dump_waits_for_reopened_replica() {
     simulate(4, &[1], async |world, _| {
         let controller = world.host(1).with_node(|node| node.replicas().controller());
@@ -80,4 +54,34 @@ fn dump_waits_for_reopened_replica() {
         assert_eq!((pinned.assignment, pinned.lost_nodes), (1, Vec::new()));
         wait_for_state(&backups, id, JobState::Done).await;
     });
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn dump_and_upload_run_at_their_rate_limits() {
+        const RATE: u64 = 10_000;
+        simulate(4, &[1, 2, 3], async |world, client| {
+            for number in 0..80 {
+                client.put(format!("key{number}"), vec![b'v'; 5000]).await.expect("a write");
+            }
+            let options = JobOptions {
+                file_bytes: 20_000,
+                dump_bytes_per_second: RATE,
+                upload_bytes_per_second: RATE,
+                uncompressed: true,
+                ..JobOptions::default()
+            };
+            let mut backups = MigrationWorkload::new(world);
+            let id = backups.start_with(options).await.expect("the backup starts");
+            wait_for_state(&backups, id, JobState::Dump).await;
+            for next in [JobState::Upload, JobState::Done] {
+                let started = Instant::now();
+                wait_for_state(&backups, id, next).await;
+                let rate = 80.0 * 5000.0 / started.elapsed().as_secs_f64();
+                assert!((0.9..1.1).contains(&(rate / RATE as f64)), "{rate} bytes per second before {next}");
+            }
+        });
+    }
 }

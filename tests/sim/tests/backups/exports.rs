@@ -83,24 +83,6 @@ fn assert_whole(lines: &[String]) {
 }
 
 #[test]
-fn exports_match_the_history_under_faults_and_moves() {
-    let names = ["exports_of_several_groups", "exports_failed", "txns_committed", "moves", "crashes"];
-    crate::assert_seeds_reach(1..=3, &format!("{SEEDS} --with crash,partition"), &names);
-}
-
-#[test]
-fn loose_export_is_detected() {
-    let is_detected = |seed| {
-        let flags = "--exports true --shards 6 --txn-clients 6 --clients 1 --watchers 0 --admins 0 \
-                     --faults-ms 3000 --partial-failure false --migrates false --no-faults \
-                     --failpoints slow_txn_step --mutant loose-export";
-        let summary = crate::run_seed(&format!("--seed {seed} {flags}"));
-        summary.violations.iter().any(|(checker, _)| checker == "bank")
-    };
-    assert!((1..=8).any(is_detected), "no seed detected the mutant");
-}
-
-#[test]
 fn concurrent_exports_are_whole_beside_a_continuous_backup_and_in_a_freeze() {
     simulate(plan(), async |world, client| {
         Box::pin(start_continuous_backup(&world, "continuous", 86_400_000, 1000)).await;
@@ -213,31 +195,6 @@ fn keys_with_one_deadline_expire_together_in_an_export() {
 }
 
 #[test]
-fn checkpoints_go_with_a_dead_or_stalled_exporter_and_with_their_node() {
-    simulate(plan(), async |world, client| {
-        let is_lost = async |export| {
-            let error = read(export).await.expect_err("a checkpoint is gone");
-            assert_eq!(error.kind(), ErrorKind::Refused(Code::OutDated), "{error}");
-        };
-        drop(begin(&client, "").await);
-        assert!(has_checkpoints(&world));
-        sleep(35 * SECOND).await;
-        assert!(!has_checkpoints(&world));
-
-        let stalled = begin(&client, "").await;
-        sleep(640 * SECOND).await;
-        assert!(!has_checkpoints(&world));
-        is_lost(stalled).await;
-
-        let interrupted = begin(&client, "").await;
-        let node = leader(&world, 2);
-        assert!(world.crash(node, Crash::PowerCut));
-        world.start(node);
-        is_lost(interrupted).await;
-    });
-}
-
-#[test]
 fn reader_of_a_prefix_exports_only_that_and_leaves_most_of_the_time_to_writers() {
     simulate(SimPlan { users: true, sync_ms: (5, 5), ..plan() }, async |world, client| {
         let admin = client.admin();
@@ -297,4 +254,51 @@ fn client_that_reaches_one_address_exports_more_large_values_than_one_page_can_c
         let expected = ('a'..='j').map(|key| format!("0 {key} {value}"));
         assert!(export(&client, "").await.into_iter().eq(expected));
     });
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn exports_match_the_history_under_faults_and_moves() {
+        let names = ["exports_of_several_groups", "exports_failed", "txns_committed", "moves", "crashes"];
+        crate::assert_seeds_reach(1..=3, &format!("{SEEDS} --with crash,partition"), &names);
+    }
+
+    #[test]
+    fn loose_export_is_detected() {
+        let is_detected = |seed| {
+            let flags = "--exports true --shards 6 --txn-clients 6 --clients 1 --watchers 0 --admins 0 \
+                         --faults-ms 3000 --partial-failure false --migrates false --no-faults \
+                         --failpoints slow_txn_step --mutant loose-export";
+            let summary = crate::run_seed(&format!("--seed {seed} {flags}"));
+            summary.violations.iter().any(|(checker, _)| checker == "bank")
+        };
+        assert!((1..=8).any(is_detected), "no seed detected the mutant");
+    }
+
+    #[test]
+    fn checkpoints_go_with_a_dead_or_stalled_exporter_and_with_their_node() {
+        simulate(plan(), async |world, client| {
+            let is_lost = async |export| {
+                let error = read(export).await.expect_err("a checkpoint is gone");
+                assert_eq!(error.kind(), ErrorKind::Refused(Code::OutDated), "{error}");
+            };
+            drop(begin(&client, "").await);
+            assert!(has_checkpoints(&world));
+            sleep(35 * SECOND).await;
+            assert!(!has_checkpoints(&world));
+
+            let stalled = begin(&client, "").await;
+            sleep(640 * SECOND).await;
+            assert!(!has_checkpoints(&world));
+            is_lost(stalled).await;
+
+            let interrupted = begin(&client, "").await;
+            let node = leader(&world, 2);
+            assert!(world.crash(node, Crash::PowerCut));
+            world.start(node);
+            is_lost(interrupted).await;
+        });
+    }
 }

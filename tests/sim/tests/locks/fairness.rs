@@ -183,32 +183,6 @@ fn waiter_that_leaves_does_not_delay_the_others_and_one_that_hangs_only_briefly(
 }
 
 #[test]
-fn more_waiters_than_fit_in_memory_delay_neither_the_first_nor_a_watch() {
-    simulate(async |world, client| {
-        let token = client.try_lock(KEY, "me", HOUR).await.unwrap();
-        let crowd = connect(&world, 2).await;
-        let others = async {
-            sleep(SECOND).await;
-            join_all((0..8000).map(|_| Box::pin(crowd.lock(KEY, options(None))))).await
-        };
-        let watch_and_release = async {
-            sleep(4 * SECOND).await;
-            let mut watch = client.watch(ScanRange::All, WatchOptions::default()).await.unwrap();
-            let put = async {
-                sleep(STEP).await;
-                client.put("watched", "").await.unwrap();
-            };
-            let (event, ()) = tokio::join!(biased; timeout(STEP + HAND_OVER, watch.next()), put);
-            event.expect("the watch is served at once").unwrap();
-            release_after(&client, token, Duration::ZERO).await
-        };
-        let turns = Turns::default();
-        let first = turns.assert_order(&world, &[1], HAND_OVER, watch_and_release);
-        futures::future::select(Box::pin(first), Box::pin(others)).await;
-    });
-}
-
-#[test]
 fn waiters_follow_the_lock_through_a_move_and_a_failover() {
     simulate(async |world, client| {
         for fault in [None, Some(Crash::Kill), Some(Crash::PowerCut)] {
@@ -303,4 +277,34 @@ fn waiting_needs_write_permission_counts_against_the_user_and_ends_with_a_revoca
         sleep(3 * SECOND).await;
         assert!(!charged());
     });
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn more_waiters_than_fit_in_memory_delay_neither_the_first_nor_a_watch() {
+        simulate(async |world, client| {
+            let token = client.try_lock(KEY, "me", HOUR).await.unwrap();
+            let crowd = connect(&world, 2).await;
+            let others = async {
+                sleep(SECOND).await;
+                join_all((0..8000).map(|_| Box::pin(crowd.lock(KEY, options(None))))).await
+            };
+            let watch_and_release = async {
+                sleep(4 * SECOND).await;
+                let mut watch = client.watch(ScanRange::All, WatchOptions::default()).await.unwrap();
+                let put = async {
+                    sleep(STEP).await;
+                    client.put("watched", "").await.unwrap();
+                };
+                let (event, ()) = tokio::join!(biased; timeout(STEP + HAND_OVER, watch.next()), put);
+                event.expect("the watch is served at once").unwrap();
+                release_after(&client, token, Duration::ZERO).await
+            };
+            let turns = Turns::default();
+            let first = turns.assert_order(&world, &[1], HAND_OVER, watch_and_release);
+            futures::future::select(Box::pin(first), Box::pin(others)).await;
+        });
+    }
 }

@@ -114,16 +114,20 @@ async fn large_transaction_needs_version_2_and_is_restored_from_a_continuous_bac
     assert_eq!(refusal, format!("-ERR the request writes more than 16384 keys: {advice}"));
 }
 
-#[test]
-fn seeds_run_large_transactions_under_faults_moves_and_backups_and_detect_a_partial_apply() {
-    let flags = "--redis --failpoints large_txn --shards 6 --txn-clients 6 --clients 1 --faults-ms 6000";
-    let faults = "--with crash,partition,failpoints --admins 1 --migrates true";
-    let names = ["failpoint_large_txn", "txns_committed", "moves", "migrations_done"];
-    crate::assert_seeds_reach(1..=3, &format!("{flags} {faults}"), &names);
-    let is_detected = |seed| {
-        let options =
-            format!("--seed {seed} {flags} --no-faults --admins 0 --mutant large-txn-partly-applied");
-        !crate::run_seed(&options).violations.is_empty()
-    };
-    assert!((1..=4).any(is_detected), "no seed detected the mutant");
+mod full {
+    use super::*;
+
+    #[test]
+    fn seeds_run_large_transactions_under_faults_moves_and_backups_and_detect_a_partial_apply() {
+        let flags = "--redis --failpoints large_txn --shards 6 --txn-clients 6 --clients 1 --faults-ms 6000";
+        let faults = "--with crash,partition,failpoints --admins 1 --migrates true";
+        let names = ["failpoint_large_txn", "txns_committed", "moves", "migrations_done"];
+        crate::assert_seeds_reach(1..=3, &format!("{flags} {faults}"), &names);
+        let is_detected = |seed| {
+            let options =
+                format!("--seed {seed} {flags} --no-faults --admins 0 --mutant large-txn-partly-applied");
+            !crate::run_seed(&options).violations.is_empty()
+        };
+        assert!((1..=4).any(is_detected), "no seed detected the mutant");
+    }
 }

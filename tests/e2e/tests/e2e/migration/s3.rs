@@ -79,24 +79,6 @@ async fn dump_round_trips_via_migration_store() {
     assert_eq!(fixture.export().await, exported);
 }
 
-/// Also checks that a shard move requested during the freeze waits for the thaw.
-#[tokio::test(flavor = "multi_thread")]
-async fn cancel_in_any_state_thaws_and_cleans_up() {
-    let fixture = MigrationFixture::new().await;
-    fixture.cluster.flotilla(&["backup", "cancel"]).await.expect(0, &["nothing to cancel"]);
-    for state in ["init", "setup", "dump", "upload"] {
-        cancel_in_state(&fixture, state).await;
-    }
-    fixture.start("move", LONG_DUMP_ARGS).await;
-    fixture.wait_state("dump").await;
-    fixture.cluster.flotilla(&["ctl", "move", "0", "2"]).await.expect(0, &["committed"]);
-    // Do not check the state here: the thaw happens while it is still `dump`.
-    let status = fixture.status().await;
-    assert!(status["freeze"]["read_only_ms"].is_u64(), "the move did not wait for the thaw: {status}");
-    assert_eq!(fixture.wait_finished().await["state"], "done");
-    fixture.verify("move").await;
-}
-
 async fn cancel_in_state(fixture: &MigrationFixture, state: &str) {
     fixture.start(state, LONG_UPLOAD_ARGS).await;
     if state == "upload" {
@@ -171,31 +153,53 @@ async fn freeze_refuses_writes_and_serves_reads() {
     assert!(written.version > before.version);
 }
 
-/// By default, every replica keeps a checkpoint of the frozen state. When a group's worker
-/// dies after the thaw, another replica dumps the files.
-#[tokio::test(flavor = "multi_thread")]
-async fn pinned_checkpoint_survives_loss_of_dumping_node() {
-    let fixture = MigrationFixture::new().await;
-    let extra_args = ["--node-timeout=1500ms", "--dump-bytes-per-second=500000"];
-    fixture.start("pinned", &extra_args).await;
-    let thawed =
-        fixture.wait_status("dump, thawed", |status| status["freeze"]["read_only_ms"].is_u64()).await;
-    assert_eq!(thawed["state"], "dump", "the dump finished before the thaw was observed");
-    let node = thawed["groups"][0]["node"].as_u64().expect("assigned");
-    fixture.cluster.kill9(&[node]);
-    fixture.wait_writable().await;
-    let final_status = fixture
-        .wait_status("finished", |status| status["state"] == "done" || status["state"] == "error")
-        .await;
-    assert_eq!(final_status["state"], "done", "{final_status}");
-    assert_ne!(final_status["groups"][0]["node"], node, "{final_status}");
-    fixture.cluster.restart(&[node]);
-    fixture.wait_finished().await;
-    fixture.verify("pinned").await;
-    assert_eq!(
-        fixture.store.manifest("pinned").await["sums"]["data"]["rows"],
-        8000,
-        "the dump must not contain writes made after the thaw"
-    );
-    fixture.assert_cleaned_up("pinned").await;
+mod full {
+    use super::*;
+
+    /// Also checks that a shard move requested during the freeze waits for the thaw.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn cancel_in_any_state_thaws_and_cleans_up() {
+        let fixture = MigrationFixture::new().await;
+        fixture.cluster.flotilla(&["backup", "cancel"]).await.expect(0, &["nothing to cancel"]);
+        for state in ["init", "setup", "dump", "upload"] {
+            cancel_in_state(&fixture, state).await;
+        }
+        fixture.start("move", LONG_DUMP_ARGS).await;
+        fixture.wait_state("dump").await;
+        fixture.cluster.flotilla(&["ctl", "move", "0", "2"]).await.expect(0, &["committed"]);
+        // Do not check the state here: the thaw happens while it is still `dump`.
+        let status = fixture.status().await;
+        assert!(status["freeze"]["read_only_ms"].is_u64(), "the move did not wait for the thaw: {status}");
+        assert_eq!(fixture.wait_finished().await["state"], "done");
+        fixture.verify("move").await;
+    }
+
+    /// By default, every replica keeps a checkpoint of the frozen state. When a group's worker
+    /// dies after the thaw, another replica dumps the files.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn pinned_checkpoint_survives_loss_of_dumping_node() {
+        let fixture = MigrationFixture::new().await;
+        let extra_args = ["--node-timeout=1500ms", "--dump-bytes-per-second=500000"];
+        fixture.start("pinned", &extra_args).await;
+        let thawed =
+            fixture.wait_status("dump, thawed", |status| status["freeze"]["read_only_ms"].is_u64()).await;
+        assert_eq!(thawed["state"], "dump", "the dump finished before the thaw was observed");
+        let node = thawed["groups"][0]["node"].as_u64().expect("assigned");
+        fixture.cluster.kill9(&[node]);
+        fixture.wait_writable().await;
+        let final_status = fixture
+            .wait_status("finished", |status| status["state"] == "done" || status["state"] == "error")
+            .await;
+        assert_eq!(final_status["state"], "done", "{final_status}");
+        assert_ne!(final_status["groups"][0]["node"], node, "{final_status}");
+        fixture.cluster.restart(&[node]);
+        fixture.wait_finished().await;
+        fixture.verify("pinned").await;
+        assert_eq!(
+            fixture.store.manifest("pinned").await["sums"]["data"]["rows"],
+            8000,
+            "the dump must not contain writes made after the thaw"
+        );
+        fixture.assert_cleaned_up("pinned").await;
+    }
 }
