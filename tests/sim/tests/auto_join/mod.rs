@@ -115,8 +115,8 @@ mod full {
     #[test]
     fn groups_are_created_under_faults_without_exceeding_the_target() {
         let mut created = 0;
-        // These seeds have more shards than groups. New groups wait while a node is down, so most of those in a
-        // run with crashes are created after the faults.
+        // These seeds have more shards than groups. New groups wait while a node is down, so most of those in
+        // a run with crashes are created after the faults.
         for (seed, faults) in [(1, "network,failpoints"), (5, "network,failpoints"), (8, "crash,partition")] {
             let flags = "--auto-join --migrates false --clients 2 --admins 0 --faults-ms 12000";
             let options = format!("--seed {seed} --classes {faults} --with {faults} {flags}");
