@@ -109,8 +109,6 @@ fn nodes_that_arrive_together_get_their_groups_in_one_config_and_restarts_add_no
 }
 
 mod full {
-    use super::*;
-
     /// The checks are in `growth.rs`.
     #[test]
     fn groups_are_created_under_faults_without_exceeding_the_target() {
