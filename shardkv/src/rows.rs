@@ -303,6 +303,11 @@ impl ShardPrefix {
     }
 }
 
+/// Returns the index that holds the deadline of `key`.
+fn expiry_index(key: &[u8]) -> KeySpace {
+    if is_page(key) { KeySpace::KeyspaceExpiry } else { KeySpace::Expiry }
+}
+
 impl RowKey {
     /// The first byte of every [`ShardPrefix`].
     pub const SHARD_ROWS: [u8; 1] = [SHARD_ROW];
@@ -358,8 +363,7 @@ impl RowKey {
             }
             Self::Event { prefix, version } => prefix.key(KeySpace::Event, &[&version.to_be_bytes()]),
             Self::Expiry { prefix, at_ms, key } => {
-                let index = if is_page(key) { KeySpace::KeyspaceExpiry } else { KeySpace::Expiry };
-                prefix.key(index, &[&at_ms.to_be_bytes(), key])
+                prefix.key(expiry_index(key), &[&at_ms.to_be_bytes(), key])
             }
         }
     }
@@ -407,7 +411,11 @@ impl RowKey {
                 let kind = RowKind::try_from(i32::from(input.byte()?)).ok()?;
                 Self::ChangeIndex { prefix, kind, key: input.rest() }
             }
-            5 | 11 => Self::Expiry { prefix, at_ms: input.u64()?, key: input.rest() },
+            5 | 11 => {
+                let at_ms = input.u64()?;
+                let key = Some(input.rest()).filter(|key| expiry_index(key) as u8 == key_space)?;
+                Self::Expiry { prefix, at_ms, key }
+            }
             6 => Self::IdempotencyExpiry { prefix, at_ms: input.u64()?, id: input.array()? },
             7 => Self::Intent { prefix, number: input.u64()? },
             8 => Self::Decision { prefix, epoch: input.u64()?, nonce: input.u64()? },
