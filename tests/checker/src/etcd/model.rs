@@ -137,7 +137,7 @@ pub fn apply(state: &mut State, event: &Event) -> Event {
 }
 
 /// Returns the event that deletes `kv` at `revision`.
-pub fn deletion(kv: &KeyValue, revision: i64) -> Event {
+pub(super) fn deletion(kv: &KeyValue, revision: i64) -> Event {
     let tombstone = KeyValue { key: kv.key.clone(), mod_revision: revision, ..KeyValue::default() };
     Event { r#type: EventType::Delete.into(), kv: Some(tombstone), prev_kv: Some(kv.clone()) }
 }
