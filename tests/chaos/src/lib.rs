@@ -136,7 +136,7 @@ pub struct ChaosReport {
     pub redis_counts: BTreeMap<String, u64>,
     /// The HTTP requests. See [`flotilla_workload::HttpTarget::counts`].
     pub http_counts: BTreeMap<String, u64>,
-    /// How often the checks `locks`, `queues`, `pubsub`, `etcd` and `http-watch` passed.
+    /// How often the checks `locks`, `queues`, `pubsub`, `failover`, `etcd` and `http-watch` passed.
     pub rounds: BTreeMap<String, u64>,
     /// The nodes' memory, open files and disk use.
     pub usage: UsageOverTime,

@@ -390,7 +390,7 @@ fn class_names(classes: &[FaultClass]) -> String {
 impl SimPlan {
     /// Draws the plan for `seed` and applies `overrides`.
     pub fn from_seed(seed: u64, overrides: &Overrides) -> Self {
-        // Overrides aim at something else, and every regression seed has some.
+        // Overrides aim at something else, and nearly every regression seed has some.
         let is_plain = Overrides { balances: None, exports: None, etcd: None, ..overrides.clone() }
             == Overrides::default();
         let drawn = Scenario::draw(seed).filter(|_| is_plain);
