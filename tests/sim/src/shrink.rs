@@ -89,6 +89,7 @@ fn smaller_candidates(seed: u64, current: &Overrides) -> Vec<Overrides> {
     let plan = SimPlan::from_seed(seed, current);
     let current = &Overrides {
         continuous: plan.continuous,
+        forbids_deletion: plan.forbids_deletion,
         balances: current.balances.or(plan.balances.then_some(true)),
         etcd: current.etcd.or(plan.etcd.then_some(true)),
         ..current.clone()
