@@ -13,7 +13,7 @@
 //!   notification that covers them.
 //! - A client gets a lock only if its key is the oldest of the lock's keys.
 //! - A revision is reported as compacted only after a compaction, and cannot be read after one.
-//! - A restored keyspace has a state of the history, at a revision above all of it.
+//! - A restored keyspace has a revision above the history, and one of its states unless the history has gaps.
 //!
 //! Not checked: sorted and serializable ranges, fragments, elections, and the quota.
 
@@ -165,8 +165,9 @@ pub fn check(history: &KeyspaceHistory, excuses: Excuses) -> Result<Counts, Stri
         count(&mut counts, "etcd_locks");
     }
     for (not_before_ns, listing) in &history.restored {
-        check_restored(&timeline, *not_before_ns, listing)?;
-        count(&mut counts, "etcd_restores");
+        if check_restored(&timeline, *not_before_ns, listing)? {
+            count(&mut counts, "etcd_restores");
+        }
     }
     Ok(counts)
 }
@@ -232,10 +233,14 @@ fn check_txn(
     Ok(writes.then_some(revision))
 }
 
-fn check_restored(timeline: &Timeline, not_before_ns: u64, listing: &RangeResponse) -> Result<(), String> {
+/// Returns whether the keys were checked too, which needs a history without gaps.
+fn check_restored(timeline: &Timeline, not_before_ns: u64, listing: &RangeResponse) -> Result<bool, String> {
     let revision = revision_of(&listing.header);
     if timeline.seen_ns(revision) != u64::MAX {
         return Err(format!("a restored keyspace is at revision {revision}, which was issued before"));
+    }
+    if timeline.history.listings.len() != 1 {
+        return Ok(false);
     }
     // Leases may have ended since the restore.
     let is_match = |state: &State| {
@@ -244,8 +249,8 @@ fn check_restored(timeline: &Timeline, not_before_ns: u64, listing: &RangeRespon
             && state.values().all(|kv| kv.lease != 0 || is_kept(kv))
     };
     let mut recent = timeline.states.iter().filter(|(it, _)| timeline.seen_ns(**it + 1) >= not_before_ns);
-    if timeline.history.listings.len() == 1 && !recent.any(|(_, state)| is_match(state)) {
+    if !recent.any(|(_, state)| is_match(state)) {
         return Err(format!("a restored keyspace has no state from the time of its backup: {listing:?}"));
     }
-    Ok(())
+    Ok(true)
 }
