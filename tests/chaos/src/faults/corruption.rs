@@ -96,6 +96,8 @@ async fn restore_stale_disk(ctx: &RunContext, node: u64, hold: Duration) -> Resu
     let copy = data.with_extension("old");
     ctx.nodes.kill(&[node])?;
     run(&["cp", "-a", &path_string(&data), &path_string(&copy)]).await?;
+    // A later power cut would empty the files that the node had fsynced in the original.
+    run(&["sync", "--file-system", &path_string(&copy)]).await?;
     ctx.start_node(node)?;
     ctx.expect_healthy(HEALTHY_AFTER_TIMEOUT, &format!("node {node} was restarted")).await;
     sleep(hold).await;
