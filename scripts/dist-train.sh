@@ -59,6 +59,9 @@ bench 3 64 --op scan
 bench 3 64 --op txn
 bench 2 64 --op txn-local
 bench 3 64 --op put --watchers 1000
+run python3 "$(dirname "$0")/dist-train.py" $((BASE + 101)) $((BASE + 201))
+run "$FLOTILLA" export "$DIR/export.tsv"
+run "$FLOTILLA" import "$DIR/export.tsv"
 run "$LAB" bench move --moves 1 --shard-bytes 5MB --baseline 1s --rate 100 --other-rate 100
 run "$FLOTILLA" backup start --wait "$DIR/backup"
 stop_cluster
