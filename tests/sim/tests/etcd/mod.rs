@@ -41,10 +41,15 @@ fn recovery_issues_no_revision_twice() {
     assert_seeds_reach(1..=2, &flags, &["etcd_recoveries_with_loss"]);
 }
 
-#[test]
-fn restore_is_safe_only_because_it_raises_the_revision() {
-    let flags = format!("{SMALL} --no-faults --admins 0 --migrates true --restores true --faults-ms 1000");
-    assert_seeds_reach(1..=1, &flags, &["etcd_restores"]);
-    let summary = run_seed(&format!("--seed 1 {flags} --mutant revision-not-raised"));
-    assert!(summary.violations.iter().any(|(checker, _)| checker == "etcd"), "{summary:?}");
+mod full {
+    use super::*;
+
+    #[test]
+    fn restore_is_safe_only_because_it_raises_the_revision() {
+        let flags =
+            format!("{SMALL} --no-faults --admins 0 --migrates true --restores true --faults-ms 1000");
+        assert_seeds_reach(1..=1, &flags, &["etcd_restores"]);
+        let summary = run_seed(&format!("--seed 1 {flags} --mutant revision-not-raised"));
+        assert!(summary.violations.iter().any(|(checker, _)| checker == "etcd"), "{summary:?}");
+    }
 }

@@ -195,21 +195,6 @@ async fn staggered_writes_are_batched_into_shared_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn groups_partitioned_mid_move_keep_serving_and_resume() {
-    let fixture = Fixture::start(1, small_chunks()).await;
-    fixture.partition_at(code_probe::MOVE_MID_COPY);
-    fixture.start_move().await;
-    let stuck = fixture.wait_for_move("the move reports an error", |progress| progress.retries >= 2).await;
-    assert!(stuck.bytes > 0 && stuck.step == "rows" && stuck.last_error.contains("group 1"), "{stuck:?}");
-    let gaps = fixture.gaps_ms();
-    assert!(gaps.iter().all(|gap| *gap <= 15), "gaps of {gaps:?} ms");
-    fixture.world.net.heal_all();
-    fixture.wait_for_move("the shard arrives", |progress| progress.step == "arrived").await;
-    let [moving, other] = fixture.gaps_ms();
-    assert!(moving <= 50 && other <= 15, "gaps of {moving} ms, and {other} ms in the other shard");
-}
-
-#[tokio::test(start_paused = true)]
 async fn stuck_source_deletion_reports_source_and_error() {
     let fixture = Fixture::start(1, small_chunks()).await;
     fixture.partition_at(code_probe::MOVE_INSTALLED);
@@ -302,4 +287,24 @@ async fn continuous_backup_adds_points_under_contended_transactions_and_slow_lin
     }
     let failure = writers.try_join_next();
     assert!(failure.is_none(), "{failure:?}");
+}
+
+mod full {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn groups_partitioned_mid_move_keep_serving_and_resume() {
+        let fixture = Fixture::start(1, small_chunks()).await;
+        fixture.partition_at(code_probe::MOVE_MID_COPY);
+        fixture.start_move().await;
+        let stuck =
+            fixture.wait_for_move("the move reports an error", |progress| progress.retries >= 2).await;
+        assert!(stuck.bytes > 0 && stuck.step == "rows" && stuck.last_error.contains("group 1"), "{stuck:?}");
+        let gaps = fixture.gaps_ms();
+        assert!(gaps.iter().all(|gap| *gap <= 15), "gaps of {gaps:?} ms");
+        fixture.world.net.heal_all();
+        fixture.wait_for_move("the shard arrives", |progress| progress.step == "arrived").await;
+        let [moving, other] = fixture.gaps_ms();
+        assert!(moving <= 50 && other <= 15, "gaps of {moving} ms, and {other} ms in the other shard");
+    }
 }

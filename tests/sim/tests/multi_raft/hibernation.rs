@@ -292,10 +292,15 @@ async fn hibernating_leader_removes_a_member_whose_log_has_reverted() {
     cluster.write_all("newer").await;
 }
 
-/// Unlike the tests above, this runs whole nodes with the history checkers.
-#[test]
-fn histories_are_linearizable_when_groups_hibernate_early_under_faults() {
-    let flags = "--with crash,partition,pause --failpoints early_hibernation --migrates false --clients 2";
-    let names = [code_probe::GROUP_WOKEN, code_probe::HIBERNATION_LOST_QUORUM];
-    crate::assert_seeds_reach(1..=3, &format!("{flags} --faults-ms 12000"), &names);
+mod full {
+    use super::*;
+
+    /// Unlike the tests above, this runs whole nodes with the history checkers.
+    #[test]
+    fn histories_are_linearizable_when_groups_hibernate_early_under_faults() {
+        let flags =
+            "--with crash,partition,pause --failpoints early_hibernation --migrates false --clients 2";
+        let names = [code_probe::GROUP_WOKEN, code_probe::HIBERNATION_LOST_QUORUM];
+        crate::assert_seeds_reach(1..=3, &format!("{flags} --faults-ms 12000"), &names);
+    }
 }

@@ -80,38 +80,6 @@ fn disk_that_another_program_fills_slowly_refuses_no_write() {
     });
 }
 
-#[test]
-fn disks_of_different_sizes_fill_evenly_as_the_data_grows() {
-    let capacities = [1, 1, 2, 2, 3, 3].map(|size| size * 1024 * KIB);
-    let mut plan = ring(6, 12);
-    plan.settings.balance_replicas_after_ms = 10_000;
-    scripted::with_cluster(plan, async |world, client| {
-        (1..).zip(capacities).for_each(|(node, bytes)| world.host(node).disk.fill(bytes + WATERMARK_BYTES));
-        sleep(Duration::from_secs(1)).await;
-        let fills = || {
-            let fill = |(node, capacity): (u64, u64)| {
-                let disk = world.host(node).with_node(|it| it.status().disk_status).flatten();
-                100 * (capacity + WATERMARK_BYTES - disk.expect("a status").free_bytes) / capacity
-            };
-            (1..).zip(capacities).map(fill).collect::<Vec<u64>>()
-        };
-        // By number, the small disks would be full long before the largest are half full.
-        for round in 0.. {
-            if fills()[4..].iter().all(|fill| *fill >= 55) {
-                break;
-            }
-            assert!(round < 100, "{:?}", fills());
-            write(&world, &client, round, 4000).await;
-            sleep(Duration::from_secs(3)).await;
-        }
-        sleep(Duration::from_secs(40)).await;
-        let settled = settle(&client, 0, |_| true).await;
-        assert!(fills().iter().all(|fill| (45..=80).contains(fill)), "{:?}", fills());
-        sleep(Duration::from_secs(30)).await;
-        assert_eq!(settle(&client, 0, |_| true).await.revision, settled.revision, "a replica moved again");
-    });
-}
-
 /// Starts a copy of about a minute that replaces the replica on node 6, which is drained or lost, by one on
 /// node 4.
 async fn start_slow_copy(world: &Arc<World>, client: &Client, is_lost: bool) {
@@ -173,4 +141,46 @@ fn copy_keeps_a_target_that_is_silent_for_5_seconds_in_every_20() {
         world.net.heal_all();
         settle(&client, 90, |registry| hosted(registry, 4) == 1).await;
     });
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn disks_of_different_sizes_fill_evenly_as_the_data_grows() {
+        let capacities = [1, 1, 2, 2, 3, 3].map(|size| size * 1024 * KIB);
+        let mut plan = ring(6, 12);
+        plan.settings.balance_replicas_after_ms = 10_000;
+        scripted::with_cluster(plan, async |world, client| {
+            (1..)
+                .zip(capacities)
+                .for_each(|(node, bytes)| world.host(node).disk.fill(bytes + WATERMARK_BYTES));
+            sleep(Duration::from_secs(1)).await;
+            let fills = || {
+                let fill = |(node, capacity): (u64, u64)| {
+                    let disk = world.host(node).with_node(|it| it.status().disk_status).flatten();
+                    100 * (capacity + WATERMARK_BYTES - disk.expect("a status").free_bytes) / capacity
+                };
+                (1..).zip(capacities).map(fill).collect::<Vec<u64>>()
+            };
+            // By number, the small disks would be full long before the largest are half full.
+            for round in 0.. {
+                if fills()[4..].iter().all(|fill| *fill >= 55) {
+                    break;
+                }
+                assert!(round < 100, "{:?}", fills());
+                write(&world, &client, round, 4000).await;
+                sleep(Duration::from_secs(3)).await;
+            }
+            sleep(Duration::from_secs(40)).await;
+            let settled = settle(&client, 0, |_| true).await;
+            assert!(fills().iter().all(|fill| (45..=80).contains(fill)), "{:?}", fills());
+            sleep(Duration::from_secs(30)).await;
+            assert_eq!(
+                settle(&client, 0, |_| true).await.revision,
+                settled.revision,
+                "a replica moved again"
+            );
+        });
+    }
 }

@@ -58,24 +58,6 @@ fn equal_seeds_give_equal_traces_with_scripts() {
 }
 
 #[test]
-fn reordered_pipeline_is_detected() {
-    let is_detected = |seed| {
-        let summary = run_seed(seed, "--no-faults --admins 0 --mutant pipeline-reorders");
-        format!("{:?}", summary.violations).contains("(program order)")
-    };
-    assert!((1..=8).any(is_detected), "no seed detected the mutant");
-}
-
-#[test]
-fn partly_expired_deadline_is_detected() {
-    let is_detected = |seed| {
-        let summary = run_seed(seed, "--no-faults --admins 0 --mutant txn-ignores-deadlines");
-        format!("{:?}", summary.violations).contains("expire in sets")
-    };
-    assert!((1..=8).any(is_detected), "no seed detected the mutant");
-}
-
-#[test]
 fn forwarded_write_that_applies_twice_is_detected() {
     let flags = "--redis --no-faults --migrates false --clients 1 --txn-clients 0 --admins 0 --faults-ms 500";
     let is_detected = |seed| {
@@ -91,5 +73,27 @@ fn queues_survive_a_restore_and_a_cutover() {
     let small = "--redis --no-faults --clients 1 --txn-clients 0 --admins 0 --shards 4 --faults-ms 2000";
     for backup in ["--migrates true --restores true", "--continuous cutover"] {
         crate::assert_seeds_reach(1..=1, &format!("{small} {backup}"), &["pages_restored"]);
+    }
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn reordered_pipeline_is_detected() {
+        let is_detected = |seed| {
+            let summary = run_seed(seed, "--no-faults --admins 0 --mutant pipeline-reorders");
+            format!("{:?}", summary.violations).contains("(program order)")
+        };
+        assert!((1..=8).any(is_detected), "no seed detected the mutant");
+    }
+
+    #[test]
+    fn partly_expired_deadline_is_detected() {
+        let is_detected = |seed| {
+            let summary = run_seed(seed, "--no-faults --admins 0 --mutant txn-ignores-deadlines");
+            format!("{:?}", summary.violations).contains("expire in sets")
+        };
+        assert!((1..=8).any(is_detected), "no seed detected the mutant");
     }
 }

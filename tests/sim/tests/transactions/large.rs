@@ -34,28 +34,6 @@ async fn run(world: Arc<World>, name: &'static str, count: usize) -> String {
     Connection::open(&world, 1).await.run(&format!("*{}\r\n{}", lines.len(), lines.join("\r\n"))).await
 }
 
-/// The retry of the `DEL` is answered from its session.
-#[test]
-fn large_transaction_is_applied_watched_and_dumped_once_although_a_leader_fails() {
-    simulate(async |fixture| {
-        let world = &fixture.world;
-        let mut watch = fixture.client.watch(ScanRange::All, WatchOptions::default()).await.expect("a watch");
-        let mut backups = MigrationWorkload::new(world.clone());
-        for (name, step, gid, reply, rows) in [
-            ("MSET", code_probe::TXN_PREPARED, PARTICIPANT.gid, "+OK".to_owned(), KEYS),
-            ("DEL", code_probe::TXN_COMMITTED, PRIMARY.gid, format!(":{KEYS}"), 0),
-        ] {
-            let node = leader(world, gid);
-            let reached = fixture.on_step(step, move |world| assert!(world.crash(node, Crash::PowerCut)));
-            assert_eq!(Box::pin(run(world.clone(), name, KEYS)).await, reply);
-            reached.await;
-            fixture.heal(name).await;
-            assert_eq!(events_until_synced(&mut watch).await.len(), KEYS, "{name}");
-            assert_eq!(Box::pin(backups.take_backup()).await.expect("a backup").rows.len(), rows, "{name}");
-        }
-    });
-}
-
 #[test]
 fn large_intent_delays_the_move_of_its_shard_but_no_small_transaction() {
     simulate(async |fixture| {
@@ -127,5 +105,32 @@ mod full {
             !crate::run_seed(&options).violations.is_empty()
         };
         assert!((1..=4).any(is_detected), "no seed detected the mutant");
+    }
+
+    /// The retry of the `DEL` is answered from its session.
+    #[test]
+    fn large_transaction_is_applied_watched_and_dumped_once_although_a_leader_fails() {
+        simulate(async |fixture| {
+            let world = &fixture.world;
+            let mut watch =
+                fixture.client.watch(ScanRange::All, WatchOptions::default()).await.expect("a watch");
+            let mut backups = MigrationWorkload::new(world.clone());
+            for (name, step, gid, reply, rows) in [
+                ("MSET", code_probe::TXN_PREPARED, PARTICIPANT.gid, "+OK".to_owned(), KEYS),
+                ("DEL", code_probe::TXN_COMMITTED, PRIMARY.gid, format!(":{KEYS}"), 0),
+            ] {
+                let node = leader(world, gid);
+                let reached = fixture.on_step(step, move |world| assert!(world.crash(node, Crash::PowerCut)));
+                assert_eq!(Box::pin(run(world.clone(), name, KEYS)).await, reply);
+                reached.await;
+                fixture.heal(name).await;
+                assert_eq!(events_until_synced(&mut watch).await.len(), KEYS, "{name}");
+                assert_eq!(
+                    Box::pin(backups.take_backup()).await.expect("a backup").rows.len(),
+                    rows,
+                    "{name}"
+                );
+            }
+        });
     }
 }

@@ -64,20 +64,24 @@ fn node_never_runs_beside_the_first_release_and_a_stopped_cluster_catches_up_by_
     });
 }
 
-#[tokio::test(start_paused = true)]
-async fn cutover_is_refused_before_its_fence_until_the_source_has_caught_up() {
-    let (source, standby) = Box::pin(source_and_standby([FIRST_RELEASE; 2])).await;
-    stop_all_and_upgrade(&standby.world, &[1, 2, 3]).await;
-    stop_all_and_upgrade(&source.world, &[1, 2]).await;
-    sleep(WAIT_TIMEOUT).await;
-    assert_eq!(replica_versions(&standby.world), [PREVIOUS.max; 3]);
-    let refusal = cut_over(&source, &standby).await.expect_err("clients could not follow");
-    let refusal = std::error::Error::source(&refusal).expect("the source's refusal").to_string();
-    assert!(refusal.contains("needs cluster version 2"), "{refusal}");
-    let controller = source.world.host(1).with_node(|node| node.replicas().controller()).flatten();
-    assert_eq!(controller.expect("a replica").machine().backups().cutover, None);
+mod full {
+    use super::*;
 
-    restart_as(&source.world, 3, SUPPORTED).await;
-    sleep(WAIT_TIMEOUT).await;
-    Box::pin(assert_cutover_keeps_a_write(&source, &standby)).await;
+    #[tokio::test(start_paused = true)]
+    async fn cutover_is_refused_before_its_fence_until_the_source_has_caught_up() {
+        let (source, standby) = Box::pin(source_and_standby([FIRST_RELEASE; 2])).await;
+        stop_all_and_upgrade(&standby.world, &[1, 2, 3]).await;
+        stop_all_and_upgrade(&source.world, &[1, 2]).await;
+        sleep(WAIT_TIMEOUT).await;
+        assert_eq!(replica_versions(&standby.world), [PREVIOUS.max; 3]);
+        let refusal = cut_over(&source, &standby).await.expect_err("clients could not follow");
+        let refusal = std::error::Error::source(&refusal).expect("the source's refusal").to_string();
+        assert!(refusal.contains("needs cluster version 2"), "{refusal}");
+        let controller = source.world.host(1).with_node(|node| node.replicas().controller()).flatten();
+        assert_eq!(controller.expect("a replica").machine().backups().cutover, None);
+
+        restart_as(&source.world, 3, SUPPORTED).await;
+        sleep(WAIT_TIMEOUT).await;
+        Box::pin(assert_cutover_keeps_a_write(&source, &standby)).await;
+    }
 }

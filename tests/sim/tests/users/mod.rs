@@ -40,15 +40,6 @@ fn confirmed_access_changes_hold_under_faults_and_survive_a_restore() {
     assert_seeds_reach(1..=6, flags, &names);
 }
 
-#[test]
-fn recovery_keeps_the_access_changes_that_a_survivor_confirmed() {
-    assert_seeds_reach(
-        1..=4,
-        "--loses-quorum --migrates false --faults-ms 1000",
-        &["access_rules_recovered"],
-    );
-}
-
 /// Runs `script` on four nodes, with the tokens of the users `kept` and `doomed`.
 fn simulate(script: impl AsyncFnOnce(Arc<World>, Client, [String; 2])) {
     let plan = SimPlan::from_seed(1, &Overrides { no_faults: true, users: true, ..Overrides::default() });
@@ -182,4 +173,17 @@ fn replayed_write_of_a_user_applies_once() {
     let flags = "--users --classes network --with network --migrates false --faults-ms 5000 --txn-clients 0 \
                  --watchers 0 --partial-failure false";
     crate::assert_seeds_reach(10..=13, flags, &["late_writes"]);
+}
+
+mod full {
+    use super::*;
+
+    #[test]
+    fn recovery_keeps_the_access_changes_that_a_survivor_confirmed() {
+        assert_seeds_reach(
+            1..=4,
+            "--loses-quorum --migrates false --faults-ms 1000",
+            &["access_rules_recovered"],
+        );
+    }
 }
