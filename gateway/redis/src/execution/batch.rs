@@ -1,8 +1,11 @@
 //! [`AtomicBatch`]: work that takes effect atomically, such as one command, one script or one `EXEC`.
 
+use std::future::poll_fn;
 use std::mem::take;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -49,6 +52,9 @@ pub(crate) struct AtomicBatch {
     /// Set on the first batch of a window once the connection has read the end of its client's input. It
     /// does not read beyond commands that it cannot admit yet.
     pub has_client_left: AtomicBool,
+    /// Set once its client has given up waiting for it. The client may have sent it again, and later writes
+    /// too, so no further attempt may commit it.
+    pub is_abandoned: AtomicBool,
     /// The database that is selected at its start.
     pub database: u8,
     /// Set if another node has forwarded it. The batches of a window share it.
@@ -66,6 +72,7 @@ impl AtomicBatch {
             watches: Vec::new(),
             has_failed_watch: false.into(),
             has_client_left: false.into(),
+            is_abandoned: false.into(),
             database,
             forwarded: None,
             effects: Mutex::default(),
@@ -105,6 +112,21 @@ pub(crate) fn actions(batches: &[Arc<AtomicBatch>]) -> impl Iterator<Item = &Act
 /// Returns whether any of `batches` may change keys.
 pub(crate) fn may_write(batches: &[Arc<AtomicBatch>]) -> bool {
     actions(batches).any(|action| action.request.command.may_write())
+}
+
+/// Awaits `work`, which writes for `batches`, but does not poll it again once all of them are abandoned.
+///
+/// # Errors
+/// Fails with an unknown outcome in that case.
+pub(super) async fn unless_abandoned<T>(
+    batches: &[Arc<AtomicBatch>],
+    mut work: impl Future<Output = T> + Unpin,
+) -> Result<T, Error> {
+    poll_fn(|cx| match batches.iter().all(|batch| batch.is_abandoned.load(Ordering::Relaxed)) {
+        true => Poll::Ready(Err(Error::new(Reason::OutcomeUnknown, "the client has closed its connection"))),
+        false => Pin::new(&mut work).poll(cx).map(Ok),
+    })
+    .await
 }
 
 /// Returns whether any of `batches` runs a script.

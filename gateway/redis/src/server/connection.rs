@@ -24,8 +24,12 @@
 //! `CLIENT KILL`, eviction and the end of a shutdown's drain close it at once. A blocked command gets no
 //! reply if its client stops sending, the node shuts down or stays isolated, or a cutover fences the cluster.
 //!
-//! It also closes after a transient error. Further commands may be in transit, and it could not tell which of
-//! them were sent before the client saw the error, and so must not run.
+//! A client that closes the connection right after its commands may not care for the replies, so they still
+//! run. One that has waited for a reply first has *given up*, and its library may send the command again on
+//! another connection. Its unanswered commands are then abandoned.
+//!
+//! The connection also closes after a transient error. Further commands may be in transit, and it could
+//! not tell which of them were sent before the client saw the error, and so must not run.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -46,7 +50,7 @@ use flotilla_types::mutants::{self, Mutant};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream, ReadBuf};
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::connection_state::ConnectionState;
@@ -80,6 +84,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const STALLED: &str = "ERR the pipeline exceeds the limit of 8 MiB of unread replies and 16 MiB of commands, \
                        so this command and all later ones were not run: read replies while sending, or send \
                        shorter pipelines";
+/// How long a client must have waited for a reply before it closes, to count as having given up.
+const GIVE_UP_WAIT_MIN: Duration = Duration::from_millis(500);
 /// The size above which a request or the unsent replies need the node to have memory.
 const LARGE_BYTES: usize = 256 * 1024;
 /// How often a large request waits a second for memory. Then it is read anyway, and if the node has too
@@ -255,6 +261,8 @@ enum SocketState {
 struct Connection<'a> {
     socket: &'a mut dyn Socket,
     socket_state: SocketState,
+    /// Since when the socket has had nothing to read and no command has ended.
+    quiet_since: Option<Instant>,
     quota: ClientQuota,
     executor: &'a Executor,
     metrics: &'a RedisMetrics,
@@ -296,6 +304,7 @@ impl<'a> Connection<'a> {
         Self {
             socket,
             socket_state: SocketState::Open,
+            quiet_since: None,
             output: Output::new(quota.clone()),
             quota,
             executor,
@@ -385,6 +394,10 @@ impl<'a> Connection<'a> {
         self.subscriber.iter().for_each(|subscriber| subscriber.register(cx.waker()));
         for _ in 0..PASSES_MAX {
             let mut has_progressed = self.receive(cx);
+            if has_progressed && self.has_client_given_up() {
+                self.pipeline.abandon();
+                return Poll::Ready(Event::Close);
+            }
             self.write_messages();
             if state.as_mut().is_some_and(|state| self.admit(state)) {
                 // The next window starts only once it has all commands that have arrived.
@@ -396,7 +409,10 @@ impl<'a> Connection<'a> {
                 self.pipeline.record_client_left();
             }
             has_progressed |= self.poll_window(cx);
-            has_progressed |= self.pipeline.reply(&mut self.output, self.protocol);
+            if self.pipeline.reply(&mut self.output, self.protocol) {
+                has_progressed = true;
+                self.quiet_since = None;
+            }
             if let Some(request) = self.pipeline.next_barrier() {
                 return Poll::Ready(Event::Barrier(request));
             }
@@ -480,6 +496,18 @@ impl<'a> Connection<'a> {
         !self.has_large_queue && !self.has_waited_for_memory && self.parser.announced_bytes() > LARGE_BYTES
     }
 
+    /// Call this after each read. It is false for a blocked command, which ends by itself, and for large
+    /// commands, which can take longer than a client waits.
+    fn has_client_given_up(&mut self) -> bool {
+        let quiet_since = self.quiet_since.take();
+        self.socket_state != SocketState::Open
+            && quiet_since.is_some_and(|since| since.elapsed() >= GIVE_UP_WAIT_MIN)
+            && !self.pipeline.is_empty()
+            && self.pipeline.bytes() <= LARGE_BYTES
+            && self.output.unsent_bytes() == 0
+            && self.blocked.is_none()
+    }
+
     /// Reads once, if more input is wanted. Returns whether anything happened.
     fn receive(&mut self, cx: &mut Context<'_>) -> bool {
         // Only reading shows that a blocked client has closed its connection.
@@ -492,7 +520,10 @@ impl<'a> Connection<'a> {
         let mut buffer = [MaybeUninit::uninit(); READ_BYTES];
         let mut buffer = ReadBuf::uninit(&mut buffer);
         match Pin::new(&mut self.socket).poll_read(cx, &mut buffer) {
-            Poll::Pending => return false,
+            Poll::Pending => {
+                self.quiet_since.get_or_insert_with(Instant::now);
+                return false;
+            }
             Poll::Ready(Ok(())) if buffer.filled().is_empty() => self.socket_state = SocketState::HalfClosed,
             Poll::Ready(Ok(())) if self.is_admitting() => self.input.extend(buffer.filled()),
             Poll::Ready(Ok(())) => {}

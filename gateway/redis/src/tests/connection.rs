@@ -101,3 +101,60 @@ async fn fence_closes_all_connections_after_the_replies_of_started_commands() {
     quota.fence.set(false);
     assert_eq!(held.await.unwrap(), "+PONG\r\n+OK\r\n");
 }
+
+#[tokio::test(start_paused = true)]
+async fn waiting_write_runs_only_if_its_client_has_not_given_up() {
+    let script = r#"EVAL "return redis.call('LPUSH', KEYS[1], 1)" 1 k"#;
+    for command in ["SET k 1", "MULTI\r\nSET k 1\r\nSET l 1\r\nEXEC", "HINCRBY k n 1", script] {
+        // The store either refuses writes, or is slow to answer the first load.
+        let may_load = command.contains("HINCRBY") || command == script;
+        for is_frozen in [true, !may_load] {
+            for (wait_ms, takes_effect) in [(0, true), (1000, false)] {
+                let store = Store::default();
+                match is_frozen {
+                    true => store.0.lock().freeze_retry_ms = Some(100),
+                    false => store.0.lock().latency = Duration::from_millis(1500),
+                }
+                let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
+                let mut client = connect(&server_on(&gateway_in(&env)), 4096);
+                client.write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
+                sleep(Duration::from_millis(wait_ms)).await;
+                drop(client);
+                sleep(Duration::from_secs(1)).await;
+                store.0.lock().freeze_retry_ms = None;
+                sleep(Duration::from_secs(30)).await;
+                let has_key = store.0.lock().value("k").is_some();
+                assert_eq!(has_key, takes_effect, "{command} after {wait_ms} ms, frozen: {is_frozen}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_write_leaves_the_commit_that_it_shares() {
+    for leaving in 0..3 {
+        let store = Store::default();
+        store.0.lock().latency = Duration::from_secs(1);
+        let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
+        let server = server_on(&gateway_in(&env));
+        let mut first = BufReader::new(connect(&server, 4096)).lines();
+        first.get_mut().write_all(b"HINCRBY k n 1\r\n").await.unwrap();
+        sleep(Duration::from_millis(10)).await;
+        let mut clients = Vec::new();
+        for _ in 0..3 {
+            let mut client = BufReader::new(connect(&server, 4096)).lines();
+            client.get_mut().write_all(b"HINCRBY k n 1\r\n").await.unwrap();
+            sleep(Duration::from_millis(10)).await;
+            clients.push(client);
+        }
+        assert_eq!(first.next_line().await.unwrap().as_deref(), Some(":1"));
+        // The three share the next load.
+        sleep(Duration::from_millis(100)).await;
+        drop(clients.remove(leaving));
+        for (client, reply) in clients.iter_mut().zip([":2", ":3"]) {
+            assert_eq!(client.next_line().await.unwrap().as_deref(), Some(reply), "{leaving}");
+        }
+        first.get_mut().write_all(b"HINCRBY k n 0\r\n").await.unwrap();
+        assert_eq!(first.next_line().await.unwrap().as_deref(), Some(":3"), "{leaving}");
+    }
+}

@@ -1,5 +1,6 @@
 //! The commit of an attempt, and the search for the comparison that has failed.
 
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use flotilla_resources::blocking::{blocking_if, poll_blocking_if};
 use tokio::time::{Instant, sleep};
 
 use super::Execution;
-use crate::execution::batch::{AtomicBatch, BatchOutcome};
+use crate::execution::batch::{AtomicBatch, BatchOutcome, unless_abandoned};
 use crate::overlay::forecast::Forecast;
 use crate::overlay::txn;
 
@@ -54,7 +55,12 @@ impl Execution<'_> {
     /// Calls [`Executor::commit`](crate::execution::executor::Executor::commit).
     async fn send(&self, mut txn: Txn) -> Result<Option<Vec<Reply>>, Error> {
         if !self.is_large {
-            return self.executor.commit(self.call(), txn).await;
+            let commit = pin!(self.executor.commit(self.call(), txn));
+            // An unknown outcome would disconnect the blocked clients that share the commit.
+            return match self.served.is_empty() {
+                true => unless_abandoned(self.batches, commit).await?,
+                false => commit.await,
+            };
         }
         self.executor.gateway().mark_as_large(&mut txn);
         poll_blocking_if(true, Box::pin(self.executor.commit(self.call(), txn))).await

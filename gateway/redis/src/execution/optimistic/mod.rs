@@ -379,6 +379,15 @@ impl<'a> Execution<'a> {
             return Ok(Some(outcomes));
         }
         self.batches = &self.batches[..outcomes.len()];
+        // A large request can take longer than its client waits, and would then never take effect.
+        if !self.is_large
+            && let Some(index) = self.batches.iter().position(|it| it.is_abandoned.load(Ordering::Relaxed))
+        {
+            // The later batches return to their queue, which skips the abandoned ones.
+            self.batches = &self.batches[..index.max(1)];
+            self.receipts = Receipts::default();
+            return if index == 0 { Err(contended()) } else { Ok(None) };
+        }
         self.served.begin_commit();
         let result = self.commit(&outcomes).await;
         self.served.end_commit(&result);
