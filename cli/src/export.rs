@@ -175,17 +175,23 @@ async fn copy(global: &GlobalArgs, args: &ExportArgs, out: &mut dyn Write, name:
     destination.write_line(HEADER)?;
     let client = connect::for_many_operations(global, 1).await?;
     let prefix = args.prefix.clone().map(data::argument_bytes).unwrap_or_default();
-    if prefix.is_empty()
-        && (global.credentials.tls.is_none() || Box::pin(sees_keyspaces(global, &client)).await)
-    {
-        destination.totals.omitted_keyspaces = Box::pin(warn_of_keyspaces(&client)).await;
-    }
+    let is_whole = prefix.is_empty();
+    let find_keyspaces = async || {
+        let is_open = global.credentials.tls.is_none();
+        match is_whole && (is_open || Box::pin(sees_keyspaces(global, &client)).await) {
+            true => Box::pin(warn_of_keyspaces(&client)).await,
+            false => Vec::new(),
+        }
+    };
     if args.stale {
+        destination.totals.omitted_keyspaces = find_keyspaces().await;
         Box::pin(copy_stale(&client, prefix, &mut destination)).await?;
         return Ok(destination.totals);
     }
     let progress = Progress::count(if prefix.is_empty() { expected_keys(global).await } else { None });
     let mut export = Export::begin(&client, prefix.clone()).await?;
+    // Only now has the client followed a cutover.
+    destination.totals.omitted_keyspaces = find_keyspaces().await;
     let copied = copy_rows(&mut export, &mut destination, &progress).await;
     let databases: Vec<u8> =
         (0..DATABASES).filter(|it| export.readable_databases() & (1 << it) != 0).collect();

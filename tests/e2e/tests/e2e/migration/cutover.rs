@@ -88,6 +88,7 @@ async fn neither_a_promotion_nor_a_recovery_opens_a_second_cluster() {
 
     // Only the cutover can know that no later revision has been issued.
     assert_eq!(etcd_put(&standby).await, (4, 2));
+    source.flotilla(&["export", "-"]).await.expect(0, &["omits the keyspace default"]);
     second.flotilla(&["restore", "--promote", "--force"]).await.expect(0, &["including 1 etcd keyspace"]);
     let (revision, version) = etcd_put(&second).await;
     assert!(revision > 1 << 40 && version > 0, "revision {revision} after version {version}");
