@@ -103,6 +103,9 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs) -> Result<()> {
 
 /// Opens `path`, or stdin for `-`. If that is a regular file, checks all its lines.
 fn open_checked(path: &Path, format: Format) -> Result<Input> {
+    if let Some(advice) = advice_for_other_source(path) {
+        return Err(exit::failure(format!("cannot read {}: {advice}", path.display())));
+    }
     let (name, file) = match path == Path::new("-") {
         true => ("standard input".to_owned(), std::io::stdin().as_fd().try_clone_to_owned().map(File::from)),
         false => (path.display().to_string(), File::open(path)),
@@ -125,6 +128,20 @@ fn open_checked(path: &Path, format: Format) -> Result<Input> {
     }
     let lines = LineReader::open(file, format).map_err(refuse)?;
     Ok(Input { name, lines, size })
+}
+
+/// Returns the cause and the next step if `path` names something other than a file of lines.
+fn advice_for_other_source(path: &Path) -> Option<&'static str> {
+    let has_port = path.to_str()?.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    if path.is_dir() {
+        Some("it is a directory; name a file in it, or use `flotilla restore` for a backup")
+    } else if has_port && !path.exists() {
+        Some("there is no such file; to import from a Redis server, write redis://HOST:PORT")
+    } else if path.extension().is_some_and(|it| it.eq_ignore_ascii_case("rdb")) && path.exists() {
+        Some("it is an RDB file; start a Redis server on it, and import from redis://HOST:PORT")
+    } else {
+        None
+    }
 }
 
 /// Returns the error for an input that is refused. `effect` says what has been written.

@@ -6,7 +6,7 @@ use flotilla_cli::lines::{
     Format, HEADER, LineError, LineReader, RedisCommand, Refusal, TRAILER, format_command, format_line,
 };
 
-use crate::{CLOSED_ENDPOINT, EXIT_UNREACHABLE, EXIT_USAGE, assert_fails};
+use crate::{CLOSED_ENDPOINT, EXIT_FAILURE, EXIT_UNREACHABLE, EXIT_USAGE, assert_fails};
 
 type Row = (Vec<u8>, Vec<u8>, Option<u64>);
 
@@ -209,4 +209,17 @@ fn file_is_checked_before_the_cluster_is_contacted() {
     assert_fails(&arguments, EXIT_USAGE, &["line 2", "CSV", "nothing was imported"]);
     std::fs::write(&file, "a\t1\n").expect("written");
     assert_fails(&arguments, EXIT_UNREACHABLE, &[CLOSED_ENDPOINT]);
+}
+
+#[test]
+fn other_source_is_refused_with_the_command_that_reads_it() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let rdb = dir.path().join("dump.rdb").display().to_string();
+    std::fs::write(&rdb, b"REDIS0011\xfa\0").expect("written");
+    let backup = dir.path().display().to_string();
+    for (source, advice) in
+        [(&*backup, "`flotilla restore`"), (&*rdb, "start a Redis server"), (CLOSED_ENDPOINT, "redis://HOST")]
+    {
+        assert_fails(&["import", source, "--endpoints", CLOSED_ENDPOINT], EXIT_FAILURE, &[source, advice]);
+    }
 }
