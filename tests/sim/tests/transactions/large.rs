@@ -93,6 +93,8 @@ async fn large_transaction_needs_version_2_and_is_restored_from_a_continuous_bac
 }
 
 mod full {
+    use super::*;
+
     #[test]
     fn seeds_run_large_transactions_under_faults_moves_and_backups_and_detect_a_partial_apply() {
         let flags = "--redis --failpoints large_txn --shards 6 --txn-clients 6 --clients 1 --faults-ms 6000";
