@@ -52,7 +52,7 @@ pub(crate) struct AtomicBatch {
     /// Set on the first batch of a window once the connection has read the end of its client's input. It
     /// does not read beyond commands that it cannot admit yet.
     pub has_client_left: AtomicBool,
-    /// Set once its client has given up waiting for it. The client may have sent it again, and later writes
+    /// Set once its client has timed out waiting for it. The client may have sent it again, and later writes
     /// too, so no further attempt may commit it.
     pub is_abandoned: AtomicBool,
     /// The database that is selected at its start.

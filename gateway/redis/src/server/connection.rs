@@ -25,7 +25,7 @@
 //! reply if its client stops sending, the node shuts down or stays isolated, or a cutover fences the cluster.
 //!
 //! A client that closes the connection right after its commands may not care for the replies, so they still
-//! run. One that has waited for a reply first has *given up*, and its library may send the command again on
+//! run. One that has waited for a reply first has *timed out*, and its library may send the command again on
 //! another connection. Its unanswered commands are then abandoned.
 //!
 //! The connection also closes after a transient error. Further commands may be in transit, and it could
@@ -84,8 +84,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const STALLED: &str = "ERR the pipeline exceeds the limit of 8 MiB of unread replies and 16 MiB of commands, \
                        so this command and all later ones were not run: read replies while sending, or send \
                        shorter pipelines";
-/// How long a client must have waited for a reply before it closes, to count as having given up.
-const GIVE_UP_WAIT_MIN: Duration = Duration::from_millis(500);
+/// How long a client must have waited for a reply before it closes, to count as timed out.
+const CLIENT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// The size above which a request or the unsent replies need the node to have memory.
 const LARGE_BYTES: usize = 256 * 1024;
 /// How often a large request waits a second for memory. Then it is read anyway, and if the node has too
@@ -394,7 +394,7 @@ impl<'a> Connection<'a> {
         self.subscriber.iter().for_each(|subscriber| subscriber.register(cx.waker()));
         for _ in 0..PASSES_MAX {
             let mut has_progressed = self.receive(cx);
-            if has_progressed && self.has_client_given_up() {
+            if has_progressed && self.has_client_timed_out() {
                 self.pipeline.abandon();
                 return Poll::Ready(Event::Close);
             }
@@ -498,10 +498,10 @@ impl<'a> Connection<'a> {
 
     /// Call this after each read. It is false for a blocked command, which ends by itself, and for large
     /// commands, which can take longer than a client waits.
-    fn has_client_given_up(&mut self) -> bool {
+    fn has_client_timed_out(&mut self) -> bool {
         let quiet_since = self.quiet_since.take();
         self.socket_state != SocketState::Open
-            && quiet_since.is_some_and(|since| since.elapsed() >= GIVE_UP_WAIT_MIN)
+            && quiet_since.is_some_and(|since| since.elapsed() >= CLIENT_TIMEOUT_MIN)
             && !self.pipeline.is_empty()
             && self.pipeline.bytes() <= LARGE_BYTES
             && self.output.unsent_bytes() == 0

@@ -103,7 +103,7 @@ async fn fence_closes_all_connections_after_the_replies_of_started_commands() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_write_runs_only_if_its_client_has_not_given_up() {
+async fn waiting_write_runs_only_if_its_client_has_not_timed_out() {
     let script = r#"EVAL "return redis.call('LPUSH', KEYS[1], 1)" 1 k"#;
     for command in ["SET k 1", "MULTI\r\nSET k 1\r\nSET l 1\r\nEXEC", "HINCRBY k n 1", script] {
         // The store either refuses writes, or is slow to answer the first load.
