@@ -21,8 +21,9 @@
 //! # Closing
 //!
 //! The connection answers every command that it has started, up to the first whose outcome is unknown. Only
-//! `CLIENT KILL`, eviction and the end of a shutdown's drain close it at once. A blocked command gets no
-//! reply if its client stops sending, the node shuts down or stays isolated, or a cutover fences the cluster.
+//! `CLIENT KILL`, eviction, a client's timeout and the end of a shutdown's drain close it at once. A blocked
+//! command gets no reply if its client stops sending, the node shuts down or stays isolated, or a cutover
+//! fences the cluster.
 //!
 //! A client that closes the connection right after its commands may not care for the replies, so they still
 //! run. One that has waited for a reply first has *timed out*, and its library may send the command again on
@@ -496,8 +497,8 @@ impl<'a> Connection<'a> {
         !self.has_large_queue && !self.has_waited_for_memory && self.parser.announced_bytes() > LARGE_BYTES
     }
 
-    /// Call this after each read. It is false for a blocked command, which ends by itself, and for large
-    /// commands, which can take longer than a client waits.
+    /// Ends the quiet period after a read, and returns whether the client has closed the connection because
+    /// it timed out. A blocked command ends by itself, and large ones can take longer than a client waits.
     fn has_client_timed_out(&mut self) -> bool {
         let quiet_since = self.quiet_since.take();
         self.socket_state != SocketState::Open
