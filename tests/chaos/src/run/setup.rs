@@ -295,15 +295,22 @@ pub(crate) async fn start_cluster(
         victim: Mutex::default(),
         observer: None,
     };
-    if !ctx.wait_healthy(BOOTSTRAP_TIMEOUT).await {
-        let missing = ctx.cluster_status().check_health(&ctx.nodes.ids()).err().unwrap_or_default();
-        bail!("the new cluster is not healthy after {BOOTSTRAP_TIMEOUT:?}: {missing}");
-    }
+    require_healthy(&ctx).await?;
     let baseline_usage = ResourceUsage::max_of(&ctx.nodes.resource_usage());
     if options.disable_fsync {
         disable_fsync(&ctx).await?;
     }
     Ok(RunningCluster { ctx, client_factory, redis, http, poller, poller_task, dir, baseline_usage })
+}
+
+/// The clients must not start earlier: on a busy host, their retries delay the proxies in this process so
+/// much that no election succeeds.
+async fn require_healthy(ctx: &RunContext) -> Result<()> {
+    if !ctx.wait_healthy(BOOTSTRAP_TIMEOUT).await {
+        let missing = ctx.cluster_status().check_health(&ctx.nodes.ids()).err().unwrap_or_default();
+        bail!("the new cluster is not healthy after {BOOTSTRAP_TIMEOUT:?}: {missing}");
+    }
+    Ok(())
 }
 
 fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) -> NodeSetOptions {
@@ -348,7 +355,7 @@ async fn disable_fsync(ctx: &RunContext) -> Result<()> {
     for node in ctx.nodes.ids() {
         ctx.nodes.wait_until_listening(node).await?;
     }
-    Ok(())
+    require_healthy(ctx).await
 }
 
 /// Connects to the cluster and joins the initial groups, retrying while the controller bootstraps.
