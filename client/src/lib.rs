@@ -206,6 +206,8 @@ pub use relay::Relay;
 #[doc(hidden)]
 pub use relay::RelayedRefusal;
 #[doc(hidden)]
+pub use retry::poll_withdrawn;
+#[doc(hidden)]
 pub use scan::{Counted, ShardPage, ShardPosition};
 pub use scan::{Scan, ScanOptions, ScanRange, ScannedKey};
 pub use status::{ClusterStatus, Digest, NodeStatus, ReplicaDigest};

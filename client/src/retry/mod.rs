@@ -36,6 +36,7 @@ use crate::context::ClientContext;
 use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::{ClientError, unreachable_advice};
 use flotilla_env::Backoff;
+pub use select::poll_withdrawn;
 
 /// The destination of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -33,9 +33,19 @@ fn write_retry_delay(delay: Duration, remaining: Duration, total: Duration) -> D
     if delay + WRITE_RETRY_TIME_MIN.min(total / 10) < remaining { delay } else { remaining }
 }
 
+tokio::task_local! {
+    static IS_WITHDRAWN: ();
+}
+
+/// Calls `poll`. A call that it polls makes no further attempt, and fails as if its deadline had passed,
+/// unless an earlier attempt may have taken effect. Dropping the call would not tell the two cases apart.
+pub fn poll_withdrawn<T>(poll: impl FnOnce() -> T) -> T {
+    IS_WITHDRAWN.sync_scope((), poll)
+}
+
 impl RetryState<'_> {
-    /// Sleeps for the pending backoff and returns the current time. Returns `None` if the deadline has passed
-    /// or the client was stopped.
+    /// Sleeps for the pending backoff and returns the current time. Returns `None` if the deadline has
+    /// passed, the client was stopped or the call is [withdrawn](poll_withdrawn).
     pub(super) async fn wait(&mut self) -> Option<Instant> {
         let delay = std::mem::take(&mut self.delay);
         let stopping = self.context.env.spawner.token();
@@ -58,7 +68,8 @@ impl RetryState<'_> {
         }
         // The first attempt directly follows `RetryState::new`, so it can skip reading the clock.
         let now = if is_first_attempt { self.started } else { Instant::now() };
-        (now < self.options.deadline && !stopping.is_cancelled()).then_some(now)
+        let is_withdrawn = !is_first_attempt && !self.outcome_unknown && IS_WITHDRAWN.try_get().is_ok();
+        (now < self.options.deadline && !stopping.is_cancelled() && !is_withdrawn).then_some(now)
     }
 
     pub(super) fn target_gid(&self) -> Option<u64> {

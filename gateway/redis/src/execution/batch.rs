@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_client::poll_withdrawn;
 use flotilla_gateway::{Call, Error, Reason};
 use flotilla_proto::kv_v1::Compare;
 use flotilla_server::quota::ClientQuota;
@@ -114,17 +115,27 @@ pub(crate) fn may_write(batches: &[Arc<AtomicBatch>]) -> bool {
     actions(batches).any(|action| action.request.command.may_write())
 }
 
-/// Awaits `work`, which writes for `batches`, but does not poll it again once all of them are abandoned.
+/// Returns the index of the first of `batches` that is abandoned.
+pub(super) fn first_abandoned(batches: &[Arc<AtomicBatch>]) -> Option<usize> {
+    batches.iter().position(|batch| batch.is_abandoned.load(Ordering::Relaxed))
+}
+
+/// Awaits `work`, which writes for `batches`. Once any of them is abandoned, a write that has certainly had
+/// no effect fails instead of being retried. Once all are, `work` ends, unless it `serves_others` too.
 ///
 /// # Errors
-/// Fails with an unknown outcome in that case.
+/// Fails with an unknown outcome in the last case.
 pub(super) async fn unless_abandoned<T>(
     batches: &[Arc<AtomicBatch>],
+    serves_others: bool,
     mut work: impl Future<Output = T> + Unpin,
 ) -> Result<T, Error> {
-    poll_fn(|cx| match batches.iter().all(|batch| batch.is_abandoned.load(Ordering::Relaxed)) {
-        true => Poll::Ready(Err(Error::new(Reason::OutcomeUnknown, "the client has closed its connection"))),
-        false => Pin::new(&mut work).poll(cx).map(Ok),
+    poll_fn(|cx| match batches.iter().filter(|batch| batch.is_abandoned.load(Ordering::Relaxed)).count() {
+        0 => Pin::new(&mut work).poll(cx).map(Ok),
+        count if count < batches.len() || serves_others => {
+            poll_withdrawn(|| Pin::new(&mut work).poll(cx)).map(Ok)
+        }
+        _ => Poll::Ready(Err(Error::new(Reason::OutcomeUnknown, "the client has closed its connection"))),
     })
     .await
 }

@@ -99,6 +99,7 @@ pub(super) async fn execute(executor: &Executor, batches: &[Arc<AtomicBatch>]) -
             Some(counts.map(|count| BatchOutcome::Done(replies.by_ref().take(count).collect())).collect())
         }
         Err(error) if retry::needs_overlay(&error, batches.len(), started.elapsed()) => None,
+        Err(error) if !error.is_outcome_unknown() && batch::first_abandoned(batches).is_some() => None,
         Err(error) => Some(vec![BatchOutcome::Failed(error); batches.len()]),
     }
 }

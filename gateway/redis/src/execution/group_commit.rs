@@ -7,7 +7,8 @@
 //! windows share a queue.
 //!
 //! * The task belongs to no connection, so a client that disconnects does not disturb the others. Its window
-//!   is skipped unless its commit has been sent, and that is only repeated for a client that still waits.
+//!   is skipped unless its commit has been sent. If the client has timed out, that commit is only repeated to
+//!   learn its outcome for the others.
 //! * A busy queue pauses briefly after a commit. Otherwise the clients that it has just answered would always
 //!   miss the next one, and each commit would serve only half of the clients.
 //! * For a while after a conflict, the windows with the same claims reserve their keys from the start.
@@ -406,7 +407,8 @@ impl Worker {
 
     async fn execute(&self, waiters: &[Waiter], batches: &[Arc<AtomicBatch>]) -> Vec<BatchOutcome> {
         if waiters.iter().all(|waiter| waiter.form == Form::DirectIfPossible) {
-            match batch::unless_abandoned(batches, Box::pin(direct::execute(&self.executor, batches))).await {
+            let work = Box::pin(direct::execute(&self.executor, batches));
+            match batch::unless_abandoned(batches, false, work).await {
                 Ok(Some(outcomes)) => return outcomes,
                 Ok(None) => {}
                 Err(error) => return vec![BatchOutcome::Failed(error); batches.len()],

@@ -108,7 +108,7 @@ async fn waiting_write_runs_only_if_its_client_has_not_timed_out() {
     for command in ["SET k 1", "MULTI\r\nSET k 1\r\nSET l 1\r\nEXEC", "HINCRBY k n 1", script] {
         // The store either refuses writes, or is slow to answer the first load.
         let may_load = command.contains("HINCRBY") || command == script;
-        for is_frozen in [true, !may_load] {
+        for &is_frozen in if may_load { &[true, false][..] } else { &[true] } {
             for (wait_ms, takes_effect) in [(0, true), (1000, false)] {
                 let store = Store::default();
                 match is_frozen {
@@ -156,5 +156,65 @@ async fn abandoned_write_leaves_the_commit_that_it_shares() {
         }
         first.get_mut().write_all(b"HINCRBY k n 0\r\n").await.unwrap();
         assert_eq!(first.next_line().await.unwrap().as_deref(), Some(":3"), "{leaving}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_write_leaves_a_shared_commit_that_is_being_retried() {
+    for (command, key) in [("SET", ""), ("HSET", "f")] {
+        for leaving in 0..3 {
+            let store = Store::default();
+            store.0.lock().freeze_retry_ms = Some(100);
+            let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
+            let server = server_on(&gateway_in(&env));
+            let mut clients = Vec::new();
+            for index in 0..4 {
+                let mut client = BufReader::new(connect(&server, 4096)).lines();
+                // The first command of each client puts them into one queue.
+                let text = format!("MULTI\r\n{command} k {key} 1\r\n{command} k{index} {key} 1\r\nEXEC\r\n");
+                client.get_mut().write_all(text.as_bytes()).await.unwrap();
+                sleep(Duration::from_millis(10)).await;
+                clients.push(client);
+            }
+            // The others share the next commit.
+            sleep(Duration::from_millis(600)).await;
+            drop(clients.remove(0));
+            sleep(Duration::from_secs(1)).await;
+            drop(clients.remove(leaving));
+            sleep(Duration::from_secs(1)).await;
+            store.0.lock().freeze_retry_ms = None;
+            for client in &mut clients {
+                for reply in ["+OK", "+QUEUED", "+QUEUED", "*2"] {
+                    assert_eq!(client.next_line().await.unwrap().as_deref(), Some(reply), "{command}");
+                }
+            }
+            for index in 0..4 {
+                let has_key = store.0.lock().value(&format!("k{index}")).is_some();
+                assert_eq!(has_key, index != 0 && index != leaving + 1, "{command} k{index}, {leaving}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_push_does_not_serve_a_blocked_client() {
+    let store = Store::default();
+    let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
+    let server = server_on(&gateway_in(&env));
+    let mut consumer = BufReader::new(connect(&server, 4096)).lines();
+    consumer.get_mut().write_all(b"BLPOP k 0\r\n").await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    store.0.lock().freeze_retry_ms = Some(100);
+    let mut producer = connect(&server, 4096);
+    producer.write_all(b"LPUSH k first\r\n").await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    drop(producer);
+    let mut producer = BufReader::new(connect(&server, 4096)).lines();
+    producer.get_mut().write_all(b"LPUSH k retry\r\n").await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    store.0.lock().freeze_retry_ms = None;
+    assert_eq!(producer.next_line().await.unwrap().as_deref(), Some(":1"));
+    for line in ["*2", "$1", "k", "$5", "retry"] {
+        assert_eq!(consumer.next_line().await.unwrap().as_deref(), Some(line));
     }
 }

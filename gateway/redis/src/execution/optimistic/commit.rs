@@ -56,11 +56,7 @@ impl Execution<'_> {
     async fn send(&self, mut txn: Txn) -> Result<Option<Vec<Reply>>, Error> {
         if !self.is_large {
             let commit = pin!(self.executor.commit(self.call(), txn));
-            // An unknown outcome would disconnect the blocked clients that share the commit.
-            return match self.served.is_empty() {
-                true => unless_abandoned(self.batches, commit).await?,
-                false => commit.await,
-            };
+            return unless_abandoned(self.batches, !self.served.is_empty(), commit).await?;
         }
         self.executor.gateway().mark_as_large(&mut txn);
         poll_blocking_if(true, Box::pin(self.executor.commit(self.call(), txn))).await

@@ -379,19 +379,27 @@ impl<'a> Execution<'a> {
             return Ok(Some(outcomes));
         }
         self.batches = &self.batches[..outcomes.len()];
-        // A large request can take longer than its client waits, and would then never take effect.
-        if !self.is_large
-            && let Some(index) = self.batches.iter().position(|it| it.is_abandoned.load(Ordering::Relaxed))
-        {
-            // The later batches return to their queue, which skips the abandoned ones.
-            self.batches = &self.batches[..index.max(1)];
-            self.receipts = Receipts::default();
-            return if index == 0 { Err(contended()) } else { Ok(None) };
+        if self.skip_abandoned()? {
+            return Ok(None);
         }
         self.served.begin_commit();
         let result = self.commit(&outcomes).await;
         self.served.end_commit(&result);
+        if result.as_ref().is_err_and(|error| !error.is_outcome_unknown()) && self.skip_abandoned()? {
+            return Ok(None);
+        }
         Ok(result?.then_some(outcomes))
+    }
+
+    /// Keeps only the batches before the first abandoned one, and returns whether there is one. The later
+    /// ones return to their queue, which skips the abandoned ones. Fails the first batch if it is abandoned.
+    fn skip_abandoned(&mut self) -> Result<bool, Error> {
+        // A large request can take longer than its client waits, and would then never take effect.
+        let abandoned = batch::first_abandoned(self.batches).filter(|_| !self.is_large);
+        let Some(index) = abandoned else { return Ok(false) };
+        self.batches = &self.batches[..index.max(1)];
+        self.receipts = Receipts::default();
+        if index == 0 { Err(contended()) } else { Ok(true) }
     }
 
     /// Asks for the keys that the first run is likely to need, and chooses how it guesses others.
