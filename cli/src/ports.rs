@@ -25,7 +25,7 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The default of `--base-port`.
 pub const BASE_PORT_DEFAULT: u16 = 7100;
 /// The amount added to the base port to suggest another one when a port is in use.
-const BASE_PORT_STEP: u32 = 1000;
+const BASE_PORT_STEP: usize = 1000;
 /// The first port that Linux gives to outgoing connections by default. Other systems start higher.
 const EPHEMERAL_PORT_MIN: u16 = 32_768;
 
@@ -130,15 +130,17 @@ async fn in_use_error(base: u16, node: u32, port: u16, protocol: &str) -> anyhow
     exit::failure(format!(
         "port {port} (node {node}'s {protocol}) is in use by {owner}; free the port, or create the cluster \
          with --base-port {}",
-        suggest_base(base)
+        suggest_base(base, |address| TcpListener::bind(address).is_ok())
     ))
 }
 
-/// Returns another base port, all of whose ports are below those of outgoing connections.
-fn suggest_base(base: u16) -> u32 {
-    let next = u32::from(base) + BASE_PORT_STEP;
-    let last_port = next + u32::from(ETCD_PORT_OFFSET) + NODES_MAX;
-    if last_port < u32::from(EPHEMERAL_PORT_MIN) { next } else { BASE_PORT_DEFAULT.into() }
+/// Returns another base port, all of whose ports are below those of outgoing connections, and whose first
+/// port `is_free`.
+fn suggest_base(base: u16, is_free: impl Fn(SocketAddr) -> bool) -> u16 {
+    let is_low = |base: &u16| u32::from(*base + ETCD_PORT_OFFSET) + NODES_MAX < u32::from(EPHEMERAL_PORT_MIN);
+    let after = |base: u16| (base..EPHEMERAL_PORT_MIN).step_by(BASE_PORT_STEP);
+    let mut candidates = after(base).skip(1).chain(after(BASE_PORT_DEFAULT)).filter(is_low);
+    candidates.find(|base| is_free(for_node(*base, 1).grpc)).unwrap_or(BASE_PORT_DEFAULT)
 }
 
 #[cfg(test)]
@@ -155,8 +157,9 @@ mod tests {
     }
 
     #[test]
-    fn suggested_base_port_avoids_the_ephemeral_range() {
-        assert_eq!([7100, 31_500, 41_100].map(suggest_base), [8100, 7100, 7100]);
+    fn suggested_base_port_avoids_the_ephemeral_range_and_other_clusters() {
+        assert_eq!([7100, 31_500, 41_100].map(|base| suggest_base(base, |_| true)), [8100, 7100, 7100]);
+        assert_eq!(suggest_base(7100, |address| address.port() != 8101), 9100);
     }
 
     #[tokio::test]

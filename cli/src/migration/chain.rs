@@ -28,10 +28,11 @@ pub async fn list(global: &GlobalArgs, url: String, credentials_file: Option<Pat
     if global.json {
         output::json(&as_json(&args.url, &ranges))
     } else if ranges.is_empty() {
-        Err(exit::failure(
-            "this URL has no restorable points; use that of a schedule with --continuous, after its first \
-             backup, or check a full backup with `flotilla backup verify`",
-        ))
+        Err(exit::failure(format!(
+            "{} does not exist or has no restorable points; use the URL of a schedule with --continuous, \
+             after its first backup, or check a full backup with `flotilla backup verify`",
+            args.url
+        )))
     } else {
         output::raw(&[as_text(&ranges).as_bytes()])?;
         output::stderr_line("only sizes were checked; `flotilla backup verify` reads every byte");

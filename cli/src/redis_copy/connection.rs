@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use flotilla_env::Token;
 use flotilla_env::dns;
 use flotilla_env::tls::{Socket, Tls};
 use redis::aio::MultiplexedConnection;
 use redis::{
-    AsyncConnectionConfig, Cmd, FromRedisValue, IntoConnectionInfo, RedisConnectionInfo, Value, cmd,
+    AsyncConnectionConfig, Cmd, ErrorKind, FromRedisValue, IntoConnectionInfo, RedisConnectionInfo, Value,
+    cmd,
 };
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -131,7 +132,12 @@ impl Connection {
             };
             let config =
                 AsyncConnectionConfig::new().set_response_timeout(Some(timeout.max(REPLY_TIMEOUT_MIN)));
-            let (inner, driver) = MultiplexedConnection::new_with_config(login, socket, config).await?;
+            let (inner, driver) = match MultiplexedConnection::new_with_config(login, socket, config).await {
+                Err(error) if error.kind() == ErrorKind::Parse => {
+                    bail!("its reply is not in the Redis protocol: check the port, and use rediss:// for TLS")
+                }
+                result => result?,
+            };
             tokio::spawn(driver);
             anyhow::Ok(Self { inner, address: address.to_owned() })
         };

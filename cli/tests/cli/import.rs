@@ -192,6 +192,21 @@ fn unusable_redis_url_is_refused() {
 }
 
 #[test]
+fn port_of_another_protocol_is_reported() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = listener.local_addr().expect("bound").to_string();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let _ = stream.read_exact(&mut [0]);
+            let _ = std::io::Write::write_all(&mut stream, b"HTTP/1.1 400 Bad Request\r\n\r\n");
+            let _ = std::io::copy(&mut stream, &mut std::io::sink());
+        }
+    });
+    let url = format!("redis://{address}");
+    assert_fails(&["import", &url], EXIT_FAILURE, &[&address, "not in the Redis protocol"]);
+}
+
+#[test]
 fn endless_line_is_refused_after_a_bounded_read() {
     for (start, number) in [("", 1), ("\na\t\"\n", 2), ("# flotilla export, format 1\n", 2)] {
         let input = start.as_bytes().chain(std::io::repeat(b'x'));
@@ -222,4 +237,11 @@ fn other_source_is_refused_with_the_command_that_reads_it() {
     {
         assert_fails(&["import", source, "--endpoints", CLOSED_ENDPOINT], EXIT_FAILURE, &[source, advice]);
     }
+}
+
+#[test]
+fn export_is_not_taken_for_a_backup() {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let path = file.path().display().to_string();
+    assert_fails(&["backup", "verify", &path], EXIT_FAILURE, &[&path, "`flotilla import`"]);
 }

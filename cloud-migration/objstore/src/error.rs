@@ -143,10 +143,7 @@ pub enum ObjstoreError {
         detail: String,
     },
     /// An I/O operation on a target that is a directory failed.
-    #[error(
-        "cannot {verb} {}: {source}; check that the directory is mounted, and its permissions and free space",
-        path.display()
-    )]
+    #[error("cannot {verb} {}: {source}; {}", path.display(), directory_advice(source))]
     Directory {
         /// The operation, such as `write`.
         verb: &'static str,
@@ -197,6 +194,15 @@ fn describe_damage(offset: u64) -> String {
     match offset {
         0 => "the header is damaged".to_owned(),
         _ => format!("the chunk at byte {offset} fails authentication"),
+    }
+}
+
+fn directory_advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::NotADirectory => {
+            "a backup is a directory, not a file: name one, or load an exported file with `flotilla import`"
+        }
+        _ => "check that the directory is mounted, and its permissions and free space",
     }
 }
 
