@@ -68,7 +68,7 @@ impl RetryState<'_> {
         }
         // The first attempt directly follows `RetryState::new`, so it can skip reading the clock.
         let now = if is_first_attempt { self.started } else { Instant::now() };
-        let is_withdrawn = !is_first_attempt && !self.outcome_unknown && IS_WITHDRAWN.try_get().is_ok();
+        let is_withdrawn = !self.outcome_unknown && IS_WITHDRAWN.try_get().is_ok();
         (now < self.options.deadline && !stopping.is_cancelled() && !is_withdrawn).then_some(now)
     }
 

@@ -53,8 +53,8 @@ pub(crate) struct AtomicBatch {
     /// Set on the first batch of a window once the connection has read the end of its client's input. It
     /// does not read beyond commands that it cannot admit yet.
     pub has_client_left: AtomicBool,
-    /// Set once its client has timed out waiting for it. The client may have sent it again, and later writes
-    /// too, so no further attempt may commit it.
+    /// Set once its client no longer waits for it. The client may have sent it again, and later writes too,
+    /// so no further attempt may commit it.
     pub is_abandoned: AtomicBool,
     /// The database that is selected at its start.
     pub database: u8,
@@ -115,24 +115,36 @@ pub(crate) fn may_write(batches: &[Arc<AtomicBatch>]) -> bool {
     actions(batches).any(|action| action.request.command.may_write())
 }
 
+/// How long a client must have waited for a reply before it closes, to count as timed out.
+pub(crate) const CLIENT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+
+/// Abandons its batches when it is dropped.
+pub(super) struct AbandonOnDrop<'a>(pub &'a [Arc<AtomicBatch>]);
+
+impl Drop for AbandonOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|batch| batch.is_abandoned.store(true, Ordering::Relaxed));
+    }
+}
+
 /// Returns the index of the first of `batches` that is abandoned.
 pub(super) fn first_abandoned(batches: &[Arc<AtomicBatch>]) -> Option<usize> {
     batches.iter().position(|batch| batch.is_abandoned.load(Ordering::Relaxed))
 }
 
 /// Awaits `work`, which writes for `batches`. Once any of them is abandoned, a write that has certainly had
-/// no effect fails instead of being retried. Once all are, `work` ends, unless it `serves_others` too.
+/// no effect fails instead of being retried. Once all are, `work` ends, unless it `needs_outcome`.
 ///
 /// # Errors
 /// Fails with an unknown outcome in the last case.
 pub(super) async fn unless_abandoned<T>(
     batches: &[Arc<AtomicBatch>],
-    serves_others: bool,
+    needs_outcome: bool,
     mut work: impl Future<Output = T> + Unpin,
 ) -> Result<T, Error> {
     poll_fn(|cx| match batches.iter().filter(|batch| batch.is_abandoned.load(Ordering::Relaxed)).count() {
         0 => Pin::new(&mut work).poll(cx).map(Ok),
-        count if count < batches.len() || serves_others => {
+        count if count < batches.len() || needs_outcome => {
             poll_withdrawn(|| Pin::new(&mut work).poll(cx)).map(Ok)
         }
         _ => Poll::Ready(Err(Error::new(Reason::OutcomeUnknown, "the client has closed its connection"))),

@@ -7,8 +7,7 @@
 //! windows share a queue.
 //!
 //! * The task belongs to no connection, so a client that disconnects does not disturb the others. Its window
-//!   is skipped unless its commit has been sent. If the client has timed out, that commit is only repeated to
-//!   learn its outcome for the others.
+//!   is skipped unless its commit has been sent. That commit is only repeated to learn its outcome for others.
 //! * A busy queue pauses briefly after a commit. Otherwise the clients that it has just answered would always
 //!   miss the next one, and each commit would serve only half of the clients.
 //! * For a while after a conflict, the windows with the same claims reserve their keys from the start.
@@ -26,7 +25,7 @@
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
-use std::mem::{replace, take};
+use std::mem::{forget, replace, take};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -37,7 +36,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::batch::{self, AtomicBatch, BatchOutcome};
+use super::batch::{self, AbandonOnDrop, AtomicBatch, BatchOutcome};
 use super::blocking::{Served, may_block};
 use super::direct;
 use super::executor::Executor;
@@ -134,7 +133,8 @@ struct Waiter {
 impl Queues {
     /// Adds `window` to a queue, and returns the outcomes of its first batches. It must have at least one
     /// batch. With watches, its `form` must be [`Form::Overlay`]. There are no outcomes if its `place`
-    /// allows another node, and it belongs there. No attempt begins after `deadline`.
+    /// allows another node, and it belongs there. No attempt begins after `deadline`, or once the future is
+    /// dropped.
     ///
     /// # Errors
     /// Fails if the window has had no effect and may be submitted again.
@@ -162,7 +162,10 @@ impl Queues {
             let worker = Worker { executor: executor.clone(), queue, is_large: AtomicBool::new(false) };
             executor.gateway().env().spawner.spawn(worker.run());
         }
-        receiver.await.unwrap_or_else(|_| {
+        let guard = AbandonOnDrop(window);
+        let outcomes = receiver.await;
+        forget(guard);
+        outcomes.unwrap_or_else(|_| {
             let error = Error::new(Reason::OutcomeUnknown, "the node shut down during the request");
             Ok(vec![BatchOutcome::Failed(error); window.len()])
         })

@@ -61,7 +61,7 @@ use super::pipeline::{Completion, Pipeline};
 use super::preview::{self, Preview};
 use super::{NodeInfo, Server, sentinel};
 use crate::commands::table::{self, Flags, Request};
-use crate::execution::batch::{AtomicBatch, BatchOutcome};
+use crate::execution::batch::{AtomicBatch, BatchOutcome, CLIENT_TIMEOUT_MIN};
 use crate::execution::blocking;
 use crate::execution::executor::Executor;
 use crate::execution::local_replicas::LocalReplicas;
@@ -85,8 +85,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const STALLED: &str = "ERR the pipeline exceeds the limit of 8 MiB of unread replies and 16 MiB of commands, \
                        so this command and all later ones were not run: read replies while sending, or send \
                        shorter pipelines";
-/// How long a client must have waited for a reply before it closes, to count as timed out.
-const CLIENT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// The size above which a request or the unsent replies need the node to have memory.
 const LARGE_BYTES: usize = 256 * 1024;
 /// How often a large request waits a second for memory. Then it is read anyway, and if the node has too
@@ -396,7 +394,6 @@ impl<'a> Connection<'a> {
         for _ in 0..PASSES_MAX {
             let mut has_progressed = self.receive(cx);
             if has_progressed && self.has_client_timed_out() {
-                self.pipeline.abandon();
                 return Poll::Ready(Event::Close);
             }
             self.write_messages();

@@ -158,15 +158,6 @@ impl<'a> Pipeline<'a> {
         first.inspect(|batch| batch.has_client_left.store(true, Ordering::Relaxed));
     }
 
-    /// Keeps the unanswered commands out of further commits.
-    pub fn abandon(&self) {
-        for slot in &self.slots {
-            if let SlotState::Batch(batch, _) = &slot.state {
-                batch.is_abandoned.store(true, Ordering::Relaxed);
-            }
-        }
-    }
-
     /// Records the outcomes of the first batches of the window. The others have not run.
     pub fn complete_window(&mut self, outcomes: Vec<BatchOutcome>) -> Completion {
         assert!(!outcomes.is_empty(), "the executor ends at least one batch of a window");

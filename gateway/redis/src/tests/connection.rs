@@ -105,7 +105,8 @@ async fn fence_closes_all_connections_after_the_replies_of_started_commands() {
 #[tokio::test(start_paused = true)]
 async fn waiting_write_runs_only_if_its_client_has_not_timed_out() {
     let script = r#"EVAL "return redis.call('LPUSH', KEYS[1], 1)" 1 k"#;
-    for command in ["SET k 1", "MULTI\r\nSET k 1\r\nSET l 1\r\nEXEC", "HINCRBY k n 1", script] {
+    let watched = "WATCH l\r\nMULTI\r\nLPUSH k 1\r\nEXEC";
+    for command in ["SET k 1", "MULTI\r\nSET k 1\r\nSET l 1\r\nEXEC", "HINCRBY k n 1", script, watched] {
         // The store either refuses writes, or is slow to answer the first load.
         let may_load = command.contains("HINCRBY") || command == script;
         for &is_frozen in if may_load { &[true, false][..] } else { &[true] } {
@@ -170,7 +171,7 @@ async fn abandoned_write_leaves_a_shared_commit_that_is_being_retried() {
             let mut clients = Vec::new();
             for index in 0..4 {
                 let mut client = BufReader::new(connect(&server, 4096)).lines();
-                // The first command of each client puts them into one queue.
+                // The key `k` puts them into one queue.
                 let text = format!("MULTI\r\n{command} k {key} 1\r\n{command} k{index} {key} 1\r\nEXEC\r\n");
                 client.get_mut().write_all(text.as_bytes()).await.unwrap();
                 sleep(Duration::from_millis(10)).await;
@@ -217,4 +218,44 @@ async fn abandoned_push_does_not_serve_a_blocked_client() {
     for line in ["*2", "$1", "k", "$5", "retry"] {
         assert_eq!(consumer.next_line().await.unwrap().as_deref(), Some(line));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocking_pop_leaves_the_element_if_its_client_times_out() {
+    let store = Store::default();
+    let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
+    let server = server_on(&gateway_in(&env));
+    let mut producer = BufReader::new(connect(&server, 4096)).lines();
+    producer.get_mut().write_all(b"LPUSH k job\r\n").await.unwrap();
+    assert_eq!(producer.next_line().await.unwrap().as_deref(), Some(":1"));
+    store.0.lock().freeze_retry_ms = Some(100);
+    let mut consumer = connect(&server, 4096);
+    consumer.write_all(b"BLPOP k 0\r\n").await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    drop(consumer);
+    sleep(Duration::from_secs(1)).await;
+    store.0.lock().freeze_retry_ms = None;
+    sleep(Duration::from_secs(30)).await;
+    producer.get_mut().write_all(b"LLEN k\r\n").await.unwrap();
+    assert_eq!(producer.next_line().await.unwrap().as_deref(), Some(":1"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_publisher_does_not_disconnect_subscribers() {
+    let store = Store::default();
+    store.0.lock().freeze_retry_ms = Some(100);
+    let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
+    let server = server_on(&gateway_in(&env));
+    let mut subscriber = BufReader::new(connect(&server, 4096)).lines();
+    subscriber.get_mut().write_all(b"SUBSCRIBE news\r\n").await.unwrap();
+    while subscriber.next_line().await.unwrap().unwrap() != ":1" {}
+    let mut publisher = connect(&server, 4096);
+    publisher.write_all(b"MULTI\r\nLPUSH k 1\r\nPUBLISH news 1\r\nEXEC\r\n").await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    drop(publisher);
+    sleep(Duration::from_secs(1)).await;
+    store.0.lock().freeze_retry_ms = None;
+    sleep(Duration::from_secs(5)).await;
+    subscriber.get_mut().write_all(b"PING\r\n").await.unwrap();
+    assert_eq!(subscriber.next_line().await.unwrap().as_deref(), Some("*2"));
 }

@@ -243,6 +243,22 @@ async fn late_commit_of_the_home_has_no_effect() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn home_stops_retrying_when_the_client_leaves() {
+    let nodes = counting_nodes().await;
+    nodes.store.0.lock().freeze_retry_ms = Some(100);
+    let forwards = nodes.forwards();
+    let client = nodes.start(&["hincrby k n 1"]);
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(nodes.forwards(), forwards + 1);
+    client.abort();
+    sleep(Duration::from_secs(1)).await;
+    // The sender's abort is a write too, so a retry could overtake it at the thaw.
+    nodes.commands.allow(OPEN);
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(nodes.commands.0.load(Ordering::Relaxed), OPEN, "the home has sent a command");
+}
+
+#[tokio::test(start_paused = true)]
 async fn blocked_client_gets_the_element_that_a_silent_home_has_popped() {
     for wait in [Duration::ZERO, Duration::from_secs(700)] {
         let (nodes, client) = nodes_with_blocked_client().await;

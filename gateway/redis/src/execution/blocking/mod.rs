@@ -14,7 +14,8 @@
 //! * No wake-up is lost. A poll names the version that the task has seen last, and versions are never reused.
 //!   Any leader of any group can therefore answer it, however late it arrives.
 //! * A wake-up is only a hint. Each attempt is a whole command, with its own permission check.
-//! * An attempt in flight is never cancelled, because it may pop an element. A timeout waits for it.
+//! * An attempt in flight is never cancelled, because it may pop an element. A timeout waits for it. An
+//!   interruption only ends its retries, as during a freeze.
 //!
 //! [`would_block`]: crate::overlay::Overlay::would_block
 
@@ -24,6 +25,7 @@ mod served;
 use std::collections::BTreeMap;
 use std::slice;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,7 +38,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::key_task::KeyTask;
 pub(crate) use self::served::Served;
-use super::batch::{AtomicBatch, BatchOutcome};
+use super::batch::{AtomicBatch, BatchOutcome, CLIENT_TIMEOUT_MIN};
 use super::executor::Executor;
 use super::group_commit::Place;
 use crate::commands::arguments::is;
@@ -105,6 +107,7 @@ async fn run_anywhere(
         let mut block = match attempt(executor, place, &batch, wait).await {
             Some(Attempt::Ended(outcome)) => return Some(outcome),
             Some(Attempt::Blocked(block)) => block,
+            None if batch.is_abandoned.load(Ordering::Relaxed) => return None,
             None => {
                 route = executor.route(slice::from_ref(&batch));
                 continue;
@@ -198,15 +201,27 @@ enum Attempt {
     Blocked(Block),
 }
 
-/// Returns `None` if `place` allows another node, and the command belongs there.
+/// Returns `None` if `place` allows another node and the command belongs there, or if it has been abandoned
+/// without any effect.
 async fn attempt(
     executor: &Executor,
     place: Place,
     batch: &Arc<AtomicBatch>,
     wait: &Wait,
 ) -> Option<Attempt> {
-    let outcome = Box::pin(executor.execute_at(place, slice::from_ref(batch), Some(wait))).await.pop()?;
-    Some(Attempt::of(batch, outcome))
+    let timed_out_at = Instant::now() + CLIENT_TIMEOUT_MIN;
+    let mut execution = Box::pin(executor.execute_at(place, slice::from_ref(batch), Some(wait)));
+    let mut outcomes = tokio::select! {
+        biased;
+        outcomes = &mut execution => outcomes,
+        () = async { wait.interrupted.cancelled().await; sleep_until(timed_out_at).await } => {
+            batch.is_abandoned.store(true, Ordering::Relaxed);
+            let mut outcomes = execution.await;
+            outcomes.retain(|outcome| outcome.error().is_none_or(Error::is_outcome_unknown));
+            outcomes
+        }
+    };
+    Some(Attempt::of(batch, outcomes.pop()?))
 }
 
 impl Attempt {

@@ -11,7 +11,8 @@ use flotilla_resources::blocking::{blocking_if, poll_blocking_if};
 use tokio::time::{Instant, sleep};
 
 use super::Execution;
-use crate::execution::batch::{AtomicBatch, BatchOutcome, unless_abandoned};
+use crate::execution::batch::{AtomicBatch, BatchOutcome, actions, unless_abandoned};
+use crate::execution::blocking::may_block;
 use crate::overlay::forecast::Forecast;
 use crate::overlay::txn;
 
@@ -56,7 +57,11 @@ impl Execution<'_> {
     async fn send(&self, mut txn: Txn) -> Result<Option<Vec<Reply>>, Error> {
         if !self.is_large {
             let commit = pin!(self.executor.commit(self.call(), txn));
-            return unless_abandoned(self.batches, !self.served.is_empty(), commit).await?;
+            // An unknown outcome would disconnect blocked clients and subscribers.
+            let needs_outcome = !self.served.is_empty()
+                || self.batches.iter().any(|batch| !batch.effects.lock().published.messages.is_empty())
+                || actions(self.batches).any(|action| may_block(&action.request));
+            return unless_abandoned(self.batches, needs_outcome, commit).await?;
         }
         self.executor.gateway().mark_as_large(&mut txn);
         poll_blocking_if(true, Box::pin(self.executor.commit(self.call(), txn))).await
