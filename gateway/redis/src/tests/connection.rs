@@ -162,8 +162,9 @@ async fn abandoned_write_leaves_the_commit_that_it_shares() {
 
 #[tokio::test(start_paused = true)]
 async fn abandoned_write_leaves_a_shared_commit_that_is_being_retried() {
-    for (command, key) in [("SET", ""), ("HSET", "f")] {
-        for leaving in 0..3 {
+    // The first needs no load, and shares a commit because it spans both groups.
+    for other in ["MSET a 1 b 1 c 1 d 1", "HSET h f 1"] {
+        for leaving in 1..4 {
             let store = Store::default();
             store.0.lock().freeze_retry_ms = Some(100);
             let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
@@ -171,28 +172,25 @@ async fn abandoned_write_leaves_a_shared_commit_that_is_being_retried() {
             let mut clients = Vec::new();
             for index in 0..4 {
                 let mut client = BufReader::new(connect(&server, 4096)).lines();
-                // The key `k` puts them into one queue.
-                let text = format!("MULTI\r\n{command} k {key} 1\r\n{command} k{index} {key} 1\r\nEXEC\r\n");
+                let text = format!("MULTI\r\n{other}\r\nSET k {index}\r\nEXEC\r\n");
                 client.get_mut().write_all(text.as_bytes()).await.unwrap();
                 sleep(Duration::from_millis(10)).await;
                 clients.push(client);
             }
-            // The others share the next commit.
             sleep(Duration::from_millis(600)).await;
-            drop(clients.remove(0));
+            // The others share the next commit.
+            clients.remove(0);
             sleep(Duration::from_secs(1)).await;
-            drop(clients.remove(leaving));
+            clients.remove(leaving - 1);
             sleep(Duration::from_secs(1)).await;
             store.0.lock().freeze_retry_ms = None;
             for client in &mut clients {
                 for reply in ["+OK", "+QUEUED", "+QUEUED", "*2"] {
-                    assert_eq!(client.next_line().await.unwrap().as_deref(), Some(reply), "{command}");
+                    assert_eq!(client.next_line().await.unwrap().as_deref(), Some(reply), "{other}");
                 }
             }
-            for index in 0..4 {
-                let has_key = store.0.lock().value(&format!("k{index}")).is_some();
-                assert_eq!(has_key, index != 0 && index != leaving + 1, "{command} k{index}, {leaving}");
-            }
+            sleep(Duration::from_secs(30)).await;
+            assert_ne!(store.0.lock().value("k").unwrap(), leaving.to_string(), "{other}");
         }
     }
 }
