@@ -179,9 +179,9 @@ async fn abandoned_write_leaves_a_shared_commit_that_is_being_retried() {
             }
             sleep(Duration::from_millis(600)).await;
             // The others share the next commit.
-            clients.remove(0);
+            drop(clients.remove(0));
             sleep(Duration::from_secs(1)).await;
-            clients.remove(leaving - 1);
+            drop(clients.remove(leaving - 1));
             sleep(Duration::from_secs(1)).await;
             store.0.lock().freeze_retry_ms = None;
             for client in &mut clients {
