@@ -70,6 +70,10 @@ impl ClusterStatus {
         if let Some(unresponsive) = nodes.iter().find(|node| !self.nodes.contains_key(node)) {
             return Err(format!("node {unresponsive} is not responding"));
         }
+        // A node that is starting answers before it has opened its replicas.
+        if self.nodes.values().all(Vec::is_empty) {
+            return Err("no node has opened a replica".to_owned());
+        }
         for (node, replica) in
             self.nodes.iter().flat_map(|(node, all)| all.iter().map(move |replica| (node, replica)))
         {

@@ -142,7 +142,9 @@ fn faults_with_evidence(history: &Path) -> BTreeSet<String> {
 async fn self_check_detects_lost_synced_writes() {
     require_capabilities(&[NETWORK_NAMESPACES, PER_NODE_DISKS, NOOP_FSYNC]).await;
     let dir = RunDir::new();
-    let report = run_chaos(dir.path(), &[&SMALL_CLUSTER, &["--self-check", "--no-moves"]])
+    // Beside other tests, the default load would starve the proxies, which share the clients' process.
+    let load_args = ["--no-moves", "--clients", "6", "--rate", "300"];
+    let report = run_chaos(dir.path(), &[&SMALL_CLUSTER, &load_args, &["--self-check"]])
         .await
         .expect(0, &["running"])
         .json();
