@@ -7,7 +7,7 @@
 //! windows share a queue.
 //!
 //! * The task belongs to no connection, so a client that disconnects does not disturb the others. Its window
-//!   is skipped unless its commit has been sent. That commit is only repeated to learn its outcome for others.
+//!   is skipped unless its commit has been sent. That is only repeated to learn its outcome for others.
 //! * A busy queue pauses briefly after a commit. Otherwise the clients that it has just answered would always
 //!   miss the next one, and each commit would serve only half of the clients.
 //! * For a while after a conflict, the windows with the same claims reserve their keys from the start.
