@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use flotilla_client::Client;
 use flotilla_env::Environment;
 use flotilla_env::Rng;
@@ -203,6 +203,15 @@ impl RunContext {
     pub async fn wait_healthy(&self, limit: Duration) -> bool {
         let nodes = self.nodes.ids();
         timeout(limit, self.wait_for_status(|status| status.check_health(&nodes).is_ok())).await.is_ok()
+    }
+
+    /// Like [`Self::wait_healthy`], but fails with the unmet condition on timeout.
+    pub async fn require_healthy(&self, limit: Duration) -> Result<()> {
+        if !self.wait_healthy(limit).await {
+            let missing = self.cluster_status().check_health(&self.nodes.ids()).err().unwrap_or_default();
+            bail!("the cluster is not healthy after {limit:?}: {missing}");
+        }
+        Ok(())
     }
 
     /// Waits until `condition` holds for a poll that started after this call.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use flotilla_checker::history::{HistoryLine, RunInfo};
 use flotilla_client::{Client, ClientOptions};
 use flotilla_env::Environment;
@@ -295,22 +295,12 @@ pub(crate) async fn start_cluster(
         victim: Mutex::default(),
         observer: None,
     };
-    require_healthy(&ctx).await?;
+    ctx.require_healthy(BOOTSTRAP_TIMEOUT).await?;
     let baseline_usage = ResourceUsage::max_of(&ctx.nodes.resource_usage());
     if options.disable_fsync {
         disable_fsync(&ctx).await?;
     }
     Ok(RunningCluster { ctx, client_factory, redis, http, poller, poller_task, dir, baseline_usage })
-}
-
-/// The clients must not start earlier: on a busy host, their retries delay the proxies in this process so
-/// much that no election succeeds.
-async fn require_healthy(ctx: &RunContext) -> Result<()> {
-    if !ctx.wait_healthy(BOOTSTRAP_TIMEOUT).await {
-        let missing = ctx.cluster_status().check_health(&ctx.nodes.ids()).err().unwrap_or_default();
-        bail!("the new cluster is not healthy after {BOOTSTRAP_TIMEOUT:?}: {missing}");
-    }
-    Ok(())
 }
 
 fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) -> NodeSetOptions {
@@ -355,7 +345,8 @@ async fn disable_fsync(ctx: &RunContext) -> Result<()> {
     for node in ctx.nodes.ids() {
         ctx.nodes.wait_until_listening(node).await?;
     }
-    require_healthy(ctx).await
+    // The retries of clients would delay the elections, whose proxies run in this process too.
+    ctx.require_healthy(BOOTSTRAP_TIMEOUT).await
 }
 
 /// Connects to the cluster and joins the initial groups, retrying while the controller bootstraps.

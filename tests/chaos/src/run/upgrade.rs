@@ -116,7 +116,7 @@ async fn regroup(ctx: &RunContext) -> Result<()> {
     for node in ctx.nodes.ids() {
         admin.undrain(node).await?;
     }
-    wait_healthy(ctx).await?;
+    ctx.require_healthy(ctx.recovery_timeout).await?;
     let nodes = Vec::from_iter(ctx.cluster_status().nodes_of(0));
     let mut groups = admin.registry().await?.groups;
     groups.retain(|group| group.gid != 0 && group.state() == GroupState::Live);
@@ -159,15 +159,7 @@ async fn start(ctx: &RunContext, node: u64, build: Build) -> Result<()> {
     ctx.nodes.set_build(node, Some(build));
     ctx.start_node(node)?;
     ctx.nodes.wait_until_listening(node).await?;
-    wait_healthy(ctx).await
-}
-
-async fn wait_healthy(ctx: &RunContext) -> Result<()> {
-    if !ctx.wait_healthy(ctx.recovery_timeout).await {
-        let missing = ctx.cluster_status().check_health(&ctx.nodes.ids()).err().unwrap_or_default();
-        bail!("the cluster is not healthy: {missing}");
-    }
-    Ok(())
+    ctx.require_healthy(ctx.recovery_timeout).await
 }
 
 /// Waits until all shard moves have finished and the groups that left are gone.
@@ -189,7 +181,7 @@ async fn wait_settled(ctx: &RunContext) -> Result<()> {
 
 async fn check(ctx: &RunContext, options: &ChaosOptions) -> Result<()> {
     Box::pin(wait_settled(ctx)).await?;
-    wait_healthy(ctx).await?;
+    ctx.require_healthy(ctx.recovery_timeout).await?;
     flotilla(ctx, options, &["check"]).await
 }
 
