@@ -1,4 +1,4 @@
-//! Tests of whole connections to a node whose groups never reply, or whose cluster is fenced.
+//! Tests of whole connections to a node whose groups are silent, slow, frozen or fenced.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +11,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::store::Store;
 use super::{connect, gateway_in, server_on, silent_gateway};
+use crate::RedisServer;
+
+fn server_of(store: &Store) -> RedisServer {
+    server_on(&gateway_in(&Environment { network: Arc::new(store.clone()), ..Environment::real() }))
+}
 
 #[tokio::test(start_paused = true)]
 async fn info_omits_only_the_key_counts_while_groups_are_down() {
@@ -60,8 +65,7 @@ async fn command_in_transit_does_not_run_behind_a_transient_error() {
 async fn fence_closes_all_connections_after_the_replies_of_started_commands() {
     let store = Store::default();
     store.0.lock().latency = Duration::from_millis(100);
-    let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
-    let server = server_on(&gateway_in(&env));
+    let server = server_of(&store);
     let quota = Arc::new(NodeQuota::default());
     // Returns all that a new connection receives until it is closed.
     let send = |command: &'static str| {
@@ -116,8 +120,7 @@ async fn waiting_write_runs_only_if_its_client_has_not_timed_out() {
                     true => store.0.lock().freeze_retry_ms = Some(100),
                     false => store.0.lock().latency = Duration::from_millis(1500),
                 }
-                let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
-                let mut client = connect(&server_on(&gateway_in(&env)), 4096);
+                let mut client = connect(&server_of(&store), 4096);
                 client.write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
                 sleep(Duration::from_millis(wait_ms)).await;
                 drop(client);
@@ -136,8 +139,7 @@ async fn abandoned_write_leaves_the_commit_that_it_shares() {
     for leaving in 0..3 {
         let store = Store::default();
         store.0.lock().latency = Duration::from_secs(1);
-        let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
-        let server = server_on(&gateway_in(&env));
+        let server = server_of(&store);
         let mut first = BufReader::new(connect(&server, 4096)).lines();
         first.get_mut().write_all(b"HINCRBY k n 1\r\n").await.unwrap();
         sleep(Duration::from_millis(10)).await;
@@ -167,8 +169,7 @@ async fn abandoned_write_leaves_a_shared_commit_that_is_being_retried() {
         for leaving in 1..4 {
             let store = Store::default();
             store.0.lock().freeze_retry_ms = Some(100);
-            let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
-            let server = server_on(&gateway_in(&env));
+            let server = server_of(&store);
             let mut clients = Vec::new();
             for index in 0..4 {
                 let mut client = BufReader::new(connect(&server, 4096)).lines();
@@ -198,8 +199,7 @@ async fn abandoned_write_leaves_a_shared_commit_that_is_being_retried() {
 #[tokio::test(start_paused = true)]
 async fn abandoned_push_does_not_serve_a_blocked_client() {
     let store = Store::default();
-    let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
-    let server = server_on(&gateway_in(&env));
+    let server = server_of(&store);
     let mut consumer = BufReader::new(connect(&server, 4096)).lines();
     consumer.get_mut().write_all(b"BLPOP k 0\r\n").await.unwrap();
     sleep(Duration::from_secs(1)).await;
@@ -221,8 +221,7 @@ async fn abandoned_push_does_not_serve_a_blocked_client() {
 #[tokio::test(start_paused = true)]
 async fn blocking_pop_leaves_the_element_if_its_client_times_out() {
     let store = Store::default();
-    let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
-    let server = server_on(&gateway_in(&env));
+    let server = server_of(&store);
     let mut producer = BufReader::new(connect(&server, 4096)).lines();
     producer.get_mut().write_all(b"LPUSH k job\r\n").await.unwrap();
     assert_eq!(producer.next_line().await.unwrap().as_deref(), Some(":1"));
@@ -242,8 +241,7 @@ async fn blocking_pop_leaves_the_element_if_its_client_times_out() {
 async fn abandoned_publisher_does_not_disconnect_subscribers() {
     let store = Store::default();
     store.0.lock().freeze_retry_ms = Some(100);
-    let env = Environment { network: Arc::new(store.clone()), ..Environment::real() };
-    let server = server_on(&gateway_in(&env));
+    let server = server_of(&store);
     let mut subscriber = BufReader::new(connect(&server, 4096)).lines();
     subscriber.get_mut().write_all(b"SUBSCRIBE news\r\n").await.unwrap();
     while subscriber.next_line().await.unwrap().unwrap() != ":1" {}
