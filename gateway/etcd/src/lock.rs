@@ -62,23 +62,31 @@ impl Front {
 
     /// Returns a transaction that deletes the key, unless it has been put again.
     fn withdraw(&self) -> TxnRequest {
-        let compare = Compare {
-            key: self.place.key.clone(),
-            target: CompareTarget::Mod.into(),
-            target_union: Some(TargetUnion::ModRevision(self.mod_revision())),
-            ..Compare::default()
-        };
-        TxnRequest { compare: vec![compare], ..self.place.leave() }
+        self.place.if_put_at(self.mod_revision(), self.place.delete())
     }
 }
 
 impl Place {
     /// Returns a transaction that runs `success` if the key has this create revision (0 if it is absent).
     pub fn if_held(&self, success: impl IntoIterator<Item = Op>) -> TxnRequest {
+        self.if_equal(CompareTarget::Create, TargetUnion::CreateRevision(self.create_revision), success)
+    }
+
+    /// Returns a transaction that runs `success` if the key's latest put is at `revision`.
+    fn if_put_at(&self, revision: i64, success: Op) -> TxnRequest {
+        self.if_equal(CompareTarget::Mod, TargetUnion::ModRevision(revision), [success])
+    }
+
+    fn if_equal(
+        &self,
+        target: CompareTarget,
+        expected: TargetUnion,
+        success: impl IntoIterator<Item = Op>,
+    ) -> TxnRequest {
         let compare = Compare {
             key: self.key.clone(),
-            target: CompareTarget::Create.into(),
-            target_union: Some(TargetUnion::CreateRevision(self.create_revision)),
+            target: target.into(),
+            target_union: Some(expected),
             ..Compare::default()
         };
         TxnRequest { compare: vec![compare], success: ops(success), failure: Vec::new() }
@@ -98,6 +106,11 @@ impl Place {
         })
     }
 
+    /// Returns a transaction that puts the existing key again if it has `value`.
+    fn touch_if(&self, value: Bytes, lease: i64) -> Op {
+        Op::RequestTxn(self.if_equal(CompareTarget::Value, TargetUnion::Value(value), [self.touch(lease)]))
+    }
+
     /// Returns the request for this key and the one before it in the queue `name`. In a transaction, it could
     /// not be read in pages, and `name` may have any number of deleted keys.
     fn with_previous(&self, name: &[u8]) -> RangeRequest {
@@ -112,9 +125,16 @@ impl Place {
 
     /// Returns a transaction that deletes the key, unless it has been created again.
     pub fn leave(&self) -> TxnRequest {
-        let deletion = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
-        self.if_held([Op::RequestDeleteRange(deletion)])
+        self.if_held([self.delete()])
     }
+
+    fn delete(&self) -> Op {
+        Op::RequestDeleteRange(DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() })
+    }
+}
+
+fn cancelled() -> Status {
+    Status::cancelled("context canceled")
 }
 
 fn ops(requests: impl IntoIterator<Item = Op>) -> Vec<RequestOp> {
@@ -184,7 +204,8 @@ impl EtcdServer {
         // The caller's deadline ends the wait. It must not end the write that the deletion has to follow.
         tenant.call.deadline = None;
         self.gateway().env().spawner.spawn(async move {
-            let front = match Box::pin(server.join(&tenant, &name, lease, value)).await {
+            let front = match Box::pin(server.join(&tenant, &name, lease, value, || sender.is_closed())).await
+            {
                 Ok(front) => front,
                 Err(status) => return drop(sender.send(Err(status))),
             };
@@ -194,7 +215,7 @@ impl EtcdServer {
             let waited = match range {
                 Ok(range) => tokio::select! {
                     biased;
-                    () = sender.closed() => Err(Status::cancelled("context canceled")),
+                    () = sender.closed() => Err(cancelled()),
                     waited = server.wait_for_front(&tenant, &name, &front, range) => waited,
                 },
                 Err(status) => Err(status),
@@ -209,24 +230,42 @@ impl EtcdServer {
     }
 
     /// Puts the key of `lease`, which keeps its place if it exists. The result has no `header`.
+    ///
+    /// Another value is replaced only if it was read before the call `is_cancelled`. After that, the client
+    /// may have campaigned at another node and proclaimed it.
     async fn join(
         &self,
         tenant: &Tenant,
         name: &[u8],
         lease: i64,
         value: Option<Bytes>,
+        is_cancelled: impl Fn() -> bool,
     ) -> Result<Front, Status> {
         let lease = self.lease_or_default(tenant, lease).await?;
         let sign = if lease < 0 { "-" } else { "" };
         let key = Bytes::from([name, format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat());
         let mut place = Place { key: key.clone(), create_revision: 0 };
-        let own = Op::RequestRange(RangeRequest { key, keys_only: true, ..RangeRequest::default() });
+        let own = Op::RequestRange(RangeRequest { key, ..RangeRequest::default() });
         let create = place.if_held([place.put(value.clone().unwrap_or_default(), lease)]);
-        let put_again = value.map_or_else(|| place.touch(lease), |value| place.put(value, lease));
-        let txn = self.txn(tenant, TxnRequest { failure: ops([own, put_again]), ..create }).await?;
-        place.create_revision =
-            found(&txn, 0).map_or(txn.header.unwrap_or_default().revision, |kv| kv.create_revision);
-        Ok(Front { place, lease, joined: txn.header, header: None })
+        let put_again = value.clone().map_or_else(|| place.touch(lease), |it| place.touch_if(it, lease));
+        let request = TxnRequest { failure: ops([own, put_again]), ..create };
+        loop {
+            let mut txn = self.txn(tenant, request.clone()).await?;
+            let existing = found(&txn, 0);
+            place.create_revision =
+                existing.map_or(txn.header.unwrap_or_default().revision, |kv| kv.create_revision);
+            if let Some((existing, value)) = existing.zip(value.clone()).filter(|(kv, it)| kv.value != it) {
+                if is_cancelled() {
+                    return Err(cancelled());
+                }
+                let replace = place.if_put_at(existing.mod_revision, place.put(value, lease));
+                txn = Box::pin(self.txn(tenant, replace)).await?;
+                if !txn.succeeded {
+                    continue;
+                }
+            }
+            return Ok(Front { place, lease, joined: txn.header, header: None });
+        }
     }
 
     /// Waits until no older key is in the queue. Returns `None` if the key of `front` has been deleted.

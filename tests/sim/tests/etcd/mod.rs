@@ -1,5 +1,6 @@
 //! The etcd API under faults. The checks of the seeds are in `flotilla_checker::etcd` and `src/etcd.rs`.
 
+mod elections;
 mod leases;
 
 use crate::{assert_seeds_reach, run_seed};
