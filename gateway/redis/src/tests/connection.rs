@@ -238,6 +238,41 @@ async fn blocking_pop_leaves_the_element_if_its_client_times_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn push_that_is_being_retried_serves_the_next_client_if_the_first_leaves() {
+    // A node serves its clients in the commit of the push, or after another node's.
+    for is_same_node in [true, false] {
+        let store = Store::default();
+        let server = server_of(&store);
+        let mut consumers = Vec::new();
+        for _ in 0..2 {
+            let mut consumer = BufReader::new(connect(&server, 4096)).lines();
+            consumer.get_mut().write_all(b"BLPOP k 20\r\n").await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+            consumers.push(consumer);
+        }
+        let server = if is_same_node { server } else { server_of(&store) };
+        let mut producer = BufReader::new(connect(&server, 4096)).lines();
+        store.0.lock().freeze_retry_ms = is_same_node.then_some(100);
+        store.0.lock().latency = Duration::from_millis(100);
+        producer.get_mut().write_all(b"LPUSH k job\r\n").await.unwrap();
+        if !is_same_node {
+            assert_eq!(producer.next_line().await.unwrap().as_deref(), Some(":1"));
+            store.0.lock().freeze_retry_ms = Some(100);
+        }
+        sleep(Duration::from_secs(3)).await;
+        drop(consumers.remove(0));
+        sleep(Duration::from_secs(1)).await;
+        store.0.lock().freeze_retry_ms = None;
+        if is_same_node {
+            assert_eq!(producer.next_line().await.unwrap().as_deref(), Some(":1"));
+        }
+        for line in ["*2", "$1", "k", "$3", "job"] {
+            assert_eq!(consumers[0].next_line().await.unwrap().as_deref(), Some(line), "{is_same_node}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn abandoned_publisher_does_not_disconnect_subscribers() {
     let store = Store::default();
     store.0.lock().freeze_retry_ms = Some(100);

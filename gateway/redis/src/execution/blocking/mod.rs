@@ -23,6 +23,8 @@ mod key_task;
 mod served;
 
 use std::collections::BTreeMap;
+use std::mem::forget;
+use std::pin::pin;
 use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,6 +33,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_gateway::{Error, Reason};
 use flotilla_types::mutants::{self, Mutant};
+use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -38,7 +41,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::key_task::KeyTask;
 pub(crate) use self::served::Served;
-use super::batch::{AtomicBatch, BatchOutcome, CLIENT_TIMEOUT_MIN};
+use super::batch::{AbandonOnDrop, AtomicBatch, BatchOutcome, CLIENT_TIMEOUT_MIN};
 use super::executor::Executor;
 use super::group_commit::Place;
 use crate::commands::arguments::is;
@@ -181,7 +184,8 @@ async fn wait_here(
     };
     let mut waiting = executor.blocking().enter(executor, batch.clone(), block);
     let tasks = executor.gateway().env().spawner.token().clone();
-    let Some(outcome) = tasks.run_until_cancelled(waiting.wait(interruption)).await else {
+    let outcome = pin!(waiting.wait(interruption));
+    let Some(outcome) = tasks.run_until_cancelled(abandon_if_interrupted(batch, wait, outcome)).await else {
         let error = Error::new(Reason::OutcomeUnknown, "the node shut down during the request");
         return Some(BatchOutcome::Failed(error));
     };
@@ -209,19 +213,30 @@ async fn attempt(
     batch: &Arc<AtomicBatch>,
     wait: &Wait,
 ) -> Option<Attempt> {
+    let execution = Box::pin(executor.execute_at(place, slice::from_ref(batch), Some(wait)));
+    let outcome = abandon_if_interrupted(batch, wait, execution.map(|mut outcomes| outcomes.pop())).await?;
+    Some(Attempt::of(batch, outcome))
+}
+
+/// Awaits the outcome of `batch`. An interruption abandons it, and an error without effect is then `None`.
+async fn abandon_if_interrupted(
+    batch: &Arc<AtomicBatch>,
+    wait: &Wait,
+    mut outcome: impl Future<Output = Option<BatchOutcome>> + Unpin,
+) -> Option<BatchOutcome> {
     let timed_out_at = Instant::now() + CLIENT_TIMEOUT_MIN;
-    let mut execution = Box::pin(executor.execute_at(place, slice::from_ref(batch), Some(wait)));
-    let mut outcomes = tokio::select! {
+    let guard = AbandonOnDrop(slice::from_ref(batch));
+    tokio::select! {
         biased;
-        outcomes = &mut execution => outcomes,
-        () = async { wait.interrupted.cancelled().await; sleep_until(timed_out_at).await } => {
-            batch.is_abandoned.store(true, Ordering::Relaxed);
-            let mut outcomes = execution.await;
-            outcomes.retain(|outcome| outcome.error().is_none_or(Error::is_outcome_unknown));
-            outcomes
+        outcome = &mut outcome => {
+            forget(guard);
+            outcome
         }
-    };
-    Some(Attempt::of(batch, outcomes.pop()?))
+        () = async { wait.interrupted.cancelled().await; sleep_until(timed_out_at).await } => {
+            drop(guard);
+            outcome.await.filter(|outcome| outcome.error().is_none_or(Error::is_outcome_unknown))
+        }
+    }
 }
 
 impl Attempt {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use flotilla_gateway::{Error, Reason};
@@ -68,6 +69,11 @@ impl Served {
     /// Returns the command of each client that the run has attempted, and its reply if it has a result.
     pub fn attempts(&self) -> impl Iterator<Item = (&Arc<AtomicBatch>, Option<&Value>)> {
         self.attempts.values().map(|(batch, reply)| (batch, reply.as_ref()))
+    }
+
+    /// Returns whether the run has attempted a client that no longer waits. The next run leaves it out.
+    pub fn has_abandoned_client(&self) -> bool {
+        self.attempts().any(|(batch, _)| batch.is_abandoned.load(Ordering::Relaxed))
     }
 
     /// Returns whether a commit has left the key of the wake-up without elements.

@@ -1,10 +1,11 @@
 //! The commit of an attempt, and the search for the comparison that has failed.
 
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use flotilla_client::{Code, Reply};
+use flotilla_client::{Code, Reply, poll_withdrawn};
 use flotilla_gateway::{Call, Error};
 use flotilla_proto::kv_v1::Txn;
 use flotilla_resources::blocking::{blocking_if, poll_blocking_if};
@@ -56,7 +57,11 @@ impl Execution<'_> {
     /// Calls [`Executor::commit`](crate::execution::executor::Executor::commit).
     async fn send(&self, mut txn: Txn) -> Result<Option<Vec<Reply>>, Error> {
         if !self.is_large {
-            let commit = pin!(self.executor.commit(self.call(), txn));
+            let mut commit = pin!(self.executor.commit(self.call(), txn));
+            let commit = poll_fn(|cx| match self.served.has_abandoned_client() {
+                true => poll_withdrawn(|| commit.as_mut().poll(cx)),
+                false => commit.as_mut().poll(cx),
+            });
             // An unknown outcome would disconnect blocked clients and subscribers.
             let needs_outcome = !self.served.is_empty()
                 || self.batches.iter().any(|batch| !batch.effects.lock().published.messages.is_empty())

@@ -385,7 +385,9 @@ impl<'a> Execution<'a> {
         self.served.begin_commit();
         let result = self.commit(&outcomes).await;
         self.served.end_commit(&result);
-        if result.as_ref().is_err_and(|error| !error.is_outcome_unknown()) && self.skip_abandoned()? {
+        if result.as_ref().is_err_and(|error| !error.is_outcome_unknown())
+            && (self.skip_abandoned()? || self.served.has_abandoned_client())
+        {
             return Ok(None);
         }
         Ok(result?.then_some(outcomes))
