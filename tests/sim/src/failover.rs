@@ -235,7 +235,10 @@ pub(crate) async fn run(world: &Arc<World>, client: &Client) -> Result<(), RunEr
         crate::growth::undrain_all(client).await.map_err(|error| RunError::new("liveness", error))?;
         wait_for_convergence(world, client).await?;
         let Some(round) = draw_round(world, &world.rng.fork("failover", number)) else { continue };
-        Box::pin(round.run(world, client)).await.map_err(|violation| RunError::new("failover", violation))?;
+        // A fault that only disconnects a client in this round may double or lose its write in a later one.
+        if let Err(violation) = Box::pin(round.run(world, client)).await {
+            world.record_violation("failover", violation);
+        }
         wait_for_convergence(world, client).await?;
     }
     Ok(())

@@ -62,7 +62,7 @@ fn forwarded_write_that_applies_twice_is_detected() {
     let flags = "--redis --no-faults --migrates false --clients 1 --txn-clients 0 --admins 0 --faults-ms 500";
     let is_detected = |seed| {
         let summary =
-            crate::run_seed(&format!("--seed {seed} {flags} --failovers 3 --mutant forward-without-id"));
+            crate::run_seed(&format!("--seed {seed} {flags} --failovers 10 --mutant forward-without-id"));
         format!("{:?}", summary.violations).contains("an increment was doubled")
     };
     assert!((1..=8).any(is_detected), "no seed detected the mutant");
