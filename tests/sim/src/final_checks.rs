@@ -4,12 +4,13 @@ use flotilla_checker::history::{Fault, HistoryLine, OpOutcome, Operation, Violat
 use flotilla_checker::invariants::dump_consistency::{self, DumpContents};
 use flotilla_checker::invariants::non_vacuity::{self, MinimumActivity};
 use flotilla_checker::invariants::reply_fields;
+use flotilla_checker::txn::{WatchRecord, Watched};
 use flotilla_checker::{CheckLimits, check_enough_decided, check_history_with_limits, txn};
 
 use crate::continuous::followed;
 use crate::migration_workload;
 use crate::nemesis::NO_EFFECT_PREFIX;
-use crate::plan::SimPlan;
+use crate::plan::{FaultClass, SimPlan, random_sizes};
 use crate::world::World;
 
 /// A run with fewer acknowledged operations before healing counts as idle, because it barely tests its
@@ -68,6 +69,21 @@ fn acks_min(plan: &SimPlan) -> usize {
     let may_stall = !plan.classes.is_empty() || plan.migrates || plan.continuous.is_some();
     let seconds = plan.fault_duration.as_secs().saturating_sub(STARTUP_SECONDS);
     if may_stall { 0 } else { usize::try_from(seconds).unwrap_or(0) }
+}
+
+/// Frees the watchers in `lines` from the check of the retention, if a full disk may have ended a feed. With
+/// the default retention, no run is long enough for a feed to lapse.
+pub(crate) fn excuse_dropped_events(world: &World, lines: &mut [HistoryLine]) {
+    let plan = &world.plan;
+    let may_fill = plan.classes.contains(&FaultClass::Disk) || random_sizes(plan).iter().any(Option::is_some);
+    if !may_fill || !world.counts().contains_key("feed_ended") {
+        return;
+    }
+    for line in lines {
+        if let HistoryLine::Watch(WatchRecord { item: Watched::Opened { retention_ns, .. }, .. }) = line {
+            *retention_ns = 0;
+        }
+    }
 }
 
 /// Checks the history and the dumps, and returns the violations. An unreadable or missing dump is recorded in
@@ -129,7 +145,7 @@ mod tests {
     use flotilla_checker::generate::{self, HistoryShape};
 
     use super::*;
-    use crate::plan::{FaultClass, Overrides};
+    use crate::plan::Overrides;
 
     #[test]
     fn run_without_traffic_before_healing_is_vacuous() {

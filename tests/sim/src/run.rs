@@ -505,6 +505,7 @@ pub(crate) async fn write_to_every_shard(world: &Arc<World>, client: &Client) ->
 fn finish(world: &Arc<World>, healed_ns: Option<u64>) -> RunOutcome {
     run_status::enter_phase("checks");
     let mut lines = world.history.take();
+    final_checks::excuse_dropped_events(world, &mut lines);
     let history: Vec<Operation> = lines.iter().filter_map(as_operation).collect();
     let faults: Vec<Fault> = lines.iter().filter_map(as_fault).collect();
     if !world.was_reset() {
