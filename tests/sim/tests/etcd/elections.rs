@@ -1,4 +1,4 @@
-//! A campaign that its client has given up does not undo what the client has done since.
+//! A campaign that has timed out does not undo what its client has done since.
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
