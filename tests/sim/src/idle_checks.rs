@@ -8,6 +8,7 @@ use flotilla_checker::history::{Fault, HistoryLine};
 use flotilla_checker::invariants::availability;
 use flotilla_checker::invariants::leaks::{self, LeakBounds, ResourceCounts};
 use flotilla_node::{Node, NodeSettings};
+use flotilla_shardkv::KvLimits;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
@@ -145,7 +146,11 @@ pub fn check_availability(world: &World, lines: &[HistoryLine]) {
     if is_fenced || world.plan.fake_fsync || has_continuous_faults(&world.plan) {
         return;
     }
-    let bound_ns = gap_ms_max(&world.plan.settings) * 1_000_000;
+    // If a shard has no space for its idempotency key, a write waits until a reply may be discarded.
+    let limits = &world.plan.settings.kv_limits;
+    let may_fill = limits.idempotency_bytes_max < KvLimits::default().idempotency_bytes_max;
+    let discard_wait_ms = if may_fill { limits.discardable_reply_age_ms } else { 0 };
+    let bound_ns = (gap_ms_max(&world.plan.settings) + discard_wait_ms) * 1_000_000;
     let mut gaps = availability::find(lines, GAP_THRESHOLD_NS);
     // Copying the history is slow, so do it only if there are gaps. Most runs have none.
     if !gaps.is_empty() {
