@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_checker::history::{Fault, HistoryLine};
+use flotilla_checker::history::{Action, Fault, HistoryLine};
 use flotilla_checker::invariants::availability;
 use flotilla_checker::invariants::leaks::{self, LeakBounds, ResourceCounts};
 use flotilla_node::{Node, NodeSettings};
@@ -146,23 +146,29 @@ pub fn check_availability(world: &World, lines: &[HistoryLine]) {
     if is_fenced || world.plan.fake_fsync || has_continuous_faults(&world.plan) {
         return;
     }
-    // If a shard has no space for its idempotency key, a write waits until a reply may be discarded.
-    let limits = &world.plan.settings.kv_limits;
-    let may_fill = limits.idempotency_bytes_max < KvLimits::default().idempotency_bytes_max;
-    let discard_wait_ms = if may_fill { limits.discardable_reply_age_ms } else { 0 };
-    let bound_ns = (gap_ms_max(&world.plan.settings) + discard_wait_ms) * 1_000_000;
+    let bound_ns = gap_ms_max(&world.plan.settings) * 1_000_000;
     let mut gaps = availability::find(lines, GAP_THRESHOLD_NS);
+    let mut extra_ns = 0;
     // Copying the history is slow, so do it only if there are gaps. Most runs have none.
     if !gaps.is_empty() {
-        gaps = availability::find(
-            &lines.iter().map(extend_fault_duration).collect::<Vec<_>>(),
-            GAP_THRESHOLD_NS,
-        );
+        let mut lines = Vec::from_iter(lines.iter().map(extend_fault_duration));
+        gaps = availability::find(&lines, GAP_THRESHOLD_NS);
+        lines.retain(|line| !matches!(line, HistoryLine::Op(op) if op.action != Action::Get));
+        if availability::find(&lines, bound_ns).is_empty() {
+            extra_ns = idempotency_wait_ms(&world.plan) * 1_000_000;
+        }
     }
     gaps.iter()
-        .filter_map(|gap| gap.violation(bound_ns))
+        .filter_map(|gap| gap.violation(bound_ns + extra_ns))
         .for_each(|violation| world.report_violation(violation));
     world.count("gaps_above_second", gaps.len() as u64);
+}
+
+/// Returns how long a write may wait for space for its idempotency key. A read never waits for that.
+fn idempotency_wait_ms(plan: &SimPlan) -> u64 {
+    let limits = &plan.settings.kv_limits;
+    let may_fill = limits.idempotency_bytes_max < KvLimits::default().idempotency_bytes_max;
+    if may_fill { limits.discardable_reply_age_ms } else { 0 }
 }
 
 /// Extends a power loss or wipe to cover the time that calls to the crashed node may hang.
